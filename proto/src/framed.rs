@@ -213,14 +213,25 @@ impl<const FIELD: u32> FramedBuilder<FIELD> {
 
     /// Adds an encoded message.
     pub fn push(&mut self, encoded: &[u8]) {
-        self.begin_message(encoded.len());
-        self.bytes.put_slice(encoded);
+        self.push_parts(&[encoded]);
+    }
+
+    /// Adds an encoded message that comes in parts.
+    pub fn push_parts(&mut self, parts: &[&[u8]]) {
+        self.begin_message(parts.iter().map(|part| part.len()).sum());
+        parts.iter().for_each(|part| self.bytes.put_slice(part));
     }
 
     /// Returns the messages that were added.
     pub fn finish(self) -> Framed<FIELD> {
+        // The memory for clients counts the length, so a reservation that was far too large must not stay.
+        let is_mostly_unused = self.bytes.len() < self.bytes.capacity() / 2;
         Framed {
-            bytes: self.bytes.freeze(),
+            bytes: if is_mostly_unused {
+                Bytes::copy_from_slice(&self.bytes)
+            } else {
+                self.bytes.freeze()
+            },
             count: self.count,
             guard: KeepAlive::default(),
         }

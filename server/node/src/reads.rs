@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use api::Caller;
 use budget::{LARGE_RESPONSE_BYTES, ReadTurn};
+use mvcc::ReadBudget;
 use prost::Message;
 use proto::{
     etcdserverpb::{
@@ -41,11 +42,11 @@ pub(super) trait ReadRequest: Send + Sized + 'static {
         user: &AuthInfo,
     ) -> Result<(), Error>;
 
-    /// Reads a state. Fails with `TooLong` above roughly `max_bytes`.
+    /// Reads a state. Fails with `TooLong` beyond the budget.
     fn read(
         &self,
         state: &Published<Snapshot>,
-        max_bytes: usize,
+        budget: ReadBudget,
     ) -> Result<Self::ReadResponse, mvcc::Error>;
 }
 
@@ -82,9 +83,9 @@ impl ReadRequest for RangeRequest {
     fn read(
         &self,
         state: &Published<Snapshot>,
-        max_bytes: usize,
+        budget: ReadBudget,
     ) -> Result<Self::ReadResponse, mvcc::Error> {
-        state.view.range_framed(self, max_bytes)
+        state.view.range_framed(self, budget)
     }
 }
 
@@ -119,9 +120,9 @@ impl ReadRequest for TxnRequest {
     fn read(
         &self,
         state: &Published<Snapshot>,
-        max_bytes: usize,
+        budget: ReadBudget,
     ) -> Result<Self::ReadResponse, mvcc::Error> {
-        let response = state.view.txn(self, max_bytes)?;
+        let response = state.view.txn(self, budget)?;
         let range_count = state::ranges_of(self, &response);
         Ok((response, range_count))
     }
@@ -150,7 +151,7 @@ impl NodeBackend {
         };
         let state = self.check_permission(caller, check_read_permission).await?;
         if request.runs_inline(&state) {
-            match request.read(&state, LARGE_RESPONSE_BYTES) {
+            match request.read(&state, ReadBudget::new(LARGE_RESPONSE_BYTES)) {
                 Ok(response) if self.shared().budget.admits_response(response.byte_count()) => {
                     return Ok(response);
                 }
@@ -174,9 +175,16 @@ impl NodeBackend {
         let budget = &self.shared().budget;
         let mut memory_permit = budget.begin_read().await;
         loop {
+            // A read that looks large gives up early. That is a guess, so it must not make a small read wait for memory.
+            let read_budget =
+                if !memory_permit.is_large() && budget.admits_response(LARGE_RESPONSE_BYTES) {
+                    ReadBudget::tentative(memory_permit.max_bytes())
+                } else {
+                    ReadBudget::new(memory_permit.max_bytes())
+                };
             // If the caller disconnects, the read continues and keeps its turn until it ends.
             let read = tokio::task::spawn_blocking(move || {
-                let response = request.read(&state, memory_permit.max_bytes());
+                let response = request.read(&state, read_budget);
                 (request, memory_permit, response)
             });
             let response;

@@ -20,6 +20,7 @@ use crate::{
     reader::{KeyRange, decode_key, decode_row_key},
     revision::Revision,
     rows,
+    summaries::{Summaries, Summary, covering_prefixes, shared_prefix},
 };
 
 /// A tail of this size is full: 280 changes of keys of 20 bytes. Each batch copies the tail, because views share it.
@@ -28,10 +29,10 @@ const CHUNK_BYTES: usize = if cfg!(test) { 200 } else { 16 << 10 };
 const CHUNK_VALUE_BYTES: usize = if cfg!(test) { 3000 } else { 4 << 20 };
 /// Looking through this many chunks takes about as long as a small read of the engine.
 const FEW_CHUNKS: usize = if cfg!(test) { 4 } else { 32 };
-/// Stepping to a summary costs as much as looking through this many bytes of changes.
-const SUMMARY_COST_BYTES: usize = CHUNK_BYTES / 32;
-/// A summary has at most this much of the prefix that its keys share.
-const MAX_PREFIX_BYTES: usize = 64;
+/// Looking at a prefix of a summary costs as much as looking through this many bytes of changes.
+const PREFIX_COST_BYTES: usize = CHUNK_BYTES.div_ceil(512);
+/// The same for moving a cursor to a chunk.
+const CHUNK_COST_BYTES: usize = CHUNK_BYTES / 32;
 /// The row with [`ChangeIndex::first_revision`] and [`ChangeIndex::saved_until`]. It sorts after those of the chunks.
 const EXTENT_KEY: &[u8] = b"extent";
 
@@ -121,66 +122,34 @@ fn visit_encoded<B>(
     Ok(None)
 }
 
-/// What tells a reader whether it needs a chunk. Summaries are adjacent rows, so a skipped chunk is never loaded.
-struct Summary<'a> {
-    /// The oldest main revision that a change superseded; `i64::MAX` if all are creations.
-    oldest_superseded: i64,
-    /// The lengths of the rows [`RowKind::Changes`] and [`RowKind::CreationsAndDeletions`].
-    row_bytes: [u32; 2],
-    /// All keys begin with this.
-    prefix: &'a [u8],
-}
-
-impl<'a> Summary<'a> {
-    fn encode(&self) -> Vec<u8> {
-        let mut row = Vec::new();
-        row.put_i64(self.oldest_superseded);
-        self.row_bytes.iter().for_each(|bytes| row.put_u32(*bytes));
-        row.put_slice(self.prefix);
-        row
-    }
-
-    fn decode(mut row: &'a [u8]) -> Option<Self> {
-        Some(Self {
-            oldest_superseded: row.try_get_i64().ok()?,
-            row_bytes: [row.try_get_u32().ok()?, row.try_get_u32().ok()?],
-            prefix: row,
-        })
-    }
-
-    fn may_have(&self, keys: KeyRange<'_>) -> bool {
-        let is_below = self.prefix < keys.lower && !keys.lower.starts_with(self.prefix);
-        let is_above = keys.upper.is_some_and(|upper| upper <= self.prefix);
-        !is_below && !is_above
-    }
-}
-
-/// The rows that follow from a chunk's `changes`: its creations and deletions, and its summary.
-fn derive_rows(mut changes: &[u8]) -> (Vec<u8>, Vec<u8>) {
+/// What follows from a chunk's `changes`: the row of its creations and deletions, and its summary.
+fn derive_rows(mut changes: &[u8], last: Revision) -> (Vec<u8>, Summary) {
     let all_bytes = changes.len();
     let mut creations_and_deletions = Vec::new();
+    let mut counted_keys = Vec::new();
     let mut oldest_superseded = i64::MAX;
     let mut prefix: Option<&[u8]> = None;
     while let Some((change, rest)) = IndexedChange::read(changes) {
         changes = rest;
         if change.growth() != 0 {
             change.write(&mut creations_and_deletions);
+            counted_keys.push(change.key);
         }
         if change.superseded != Revision::NONE {
             oldest_superseded = oldest_superseded.min(change.superseded.main);
         }
-        let pairs = prefix.unwrap_or(change.key).iter().zip(change.key);
-        let shared = pairs.take(MAX_PREFIX_BYTES).take_while(|(a, b)| a == b);
-        prefix = Some(&change.key[..shared.count()]);
+        prefix = Some(shared_prefix(prefix.unwrap_or(change.key), change.key));
     }
 
     let summary = Summary {
+        last,
         oldest_superseded,
         // A chunk exceeds `CHUNK_BYTES` by at most one key.
         row_bytes: [all_bytes as u32, creations_and_deletions.len() as u32],
-        prefix: prefix.unwrap_or_default(),
+        prefix: prefix.unwrap_or_default().to_vec(),
+        counted_prefixes: covering_prefixes(counted_keys),
     };
-    (creations_and_deletions, summary.encode())
+    (creations_and_deletions, summary)
 }
 
 /// The index of one state of the store. Its chunks are in the rows of the same state.
@@ -195,12 +164,11 @@ pub(crate) struct ChangeIndex {
     /// The last change of the tail, and the bytes that its changes have in family `key`.
     tail_until: Revision,
     tail_value_bytes: usize,
-    /// The main revisions at which the newest chunks end, the oldest first.
-    chunk_ends: [i64; FEW_CHUNKS],
+    summaries: Summaries,
 }
 
 impl ChangeIndex {
-    /// Reads the tail of a store that is at `revision`.
+    /// Reads the tail and the summaries of a store that is at `revision`.
     pub fn load(rows: &impl Read, revision: i64, compacted: i64) -> Result<Self, Error> {
         let mut index = match rows.get(Family::ChangeIndex, EXTENT_KEY)? {
             Some(row) => Self::decode_extent(&row).ok_or_else(|| damaged("the extent"))?,
@@ -221,6 +189,15 @@ impl ChangeIndex {
             }
             cursor.next()?;
         }
+
+        let mut cursor = RowKind::Summary.scan(rows, index.start(compacted))?;
+        while cursor.is_valid() {
+            let summary = Summary::decode(last_of_chunk(cursor.key())?, cursor.value());
+            index
+                .summaries
+                .push(summary.ok_or_else(|| damaged("a summary"))?);
+            cursor.next()?;
+        }
         Ok(index)
     }
 
@@ -228,7 +205,6 @@ impl ChangeIndex {
         Self {
             first_revision,
             saved_until,
-            chunk_ends: [saved_until.main; FEW_CHUNKS],
             ..Self::default()
         }
     }
@@ -247,7 +223,21 @@ impl ChangeIndex {
 
     /// Whether the changes after `revision` are known to fit into [`FEW_CHUNKS`]. It reads no rows.
     pub fn has_few_after(&self, revision: i64) -> bool {
-        revision >= self.chunk_ends[0]
+        self.summaries_after(revision)
+            .is_some_and(|mut summaries| summaries.nth(FEW_CHUNKS).is_none())
+    }
+
+    /// The summaries of the chunks with changes after a readable revision, unless some are missing.
+    fn summaries_after(&self, revision: i64) -> Option<impl Iterator<Item = &Summary>> {
+        let from = Revision::start(revision + 1);
+        (from.main >= self.first_revision).then(|| self.summaries.since(from))?
+    }
+
+    /// Prepares for a compaction at `revision`.
+    pub fn compact(&mut self, revision: i64, batch: &mut WriteBatch) {
+        // A start could not read a tail again whose rows the compaction has deleted.
+        self.save_tail(batch);
+        self.summaries.drop_before(Revision::start(revision + 1));
     }
 
     /// Adds the next change, whose row of family `key` has `value_bytes`. A full tail is saved in `batch`.
@@ -274,8 +264,8 @@ impl ChangeIndex {
             return;
         }
         let last = self.tail_until;
-        let (creations_and_deletions, summary) = derive_rows(&self.tail);
-        let values = [&self.tail, &creations_and_deletions, &summary];
+        let (creations_and_deletions, summary) = derive_rows(&self.tail, last);
+        let values = [&self.tail, &creations_and_deletions, &summary.encode()];
         for (kind, value) in RowKind::ALL.into_iter().zip(values) {
             if !value.is_empty() {
                 batch.put(Family::ChangeIndex, kind.row_key(last), value);
@@ -288,8 +278,7 @@ impl ChangeIndex {
         self.saved_until = last;
         self.tail.clear();
         self.tail_value_bytes = 0;
-        self.chunk_ends.rotate_left(1);
-        self.chunk_ends[FEW_CHUNKS - 1] = last.main;
+        self.summaries.push(summary);
     }
 
     /// Passes `visit` all changes from `from` on, until it breaks. The index must have them, and they must not be
@@ -312,48 +301,36 @@ impl ChangeIndex {
         visit_encoded(&self.tail, from, &mut visit)
     }
 
-    /// Passes `visit` the changes after a readable revision that `search` needs, and some others. Returns false without
-    /// a visit if the index lacks some, or if they cost more than the search allows.
+    /// Passes `visit` the changes after a readable revision that `search` needs, and some others. Returns false if
+    /// `visit` breaks, and without a visit if the index lacks some, or if they cost more than the search allows.
     pub fn search(
         &self,
         rows: &impl Read,
         search: &Search<'_>,
-        mut visit: impl FnMut(IndexedChange<'_>),
+        mut visit: impl FnMut(IndexedChange<'_>) -> ControlFlow<()>,
     ) -> Result<bool, Error> {
-        let from = Revision::start(search.revision + 1);
-        if from.main < self.first_revision {
-            return Ok(false);
-        }
-        let chunks = if from <= self.saved_until {
-            search.find_chunks(rows)?
-        } else {
-            Some(Vec::new())
-        };
-        let Some(chunks) = chunks else {
+        let summaries = self.summaries_after(search.revision);
+        let Some(chunks) = summaries.and_then(|summaries| search.find_chunks(summaries)) else {
             return Ok(false);
         };
 
-        let mut visit = |change: IndexedChange<'_>| {
-            visit(change);
-            Ok(ControlFlow::<()>::Continue(()))
-        };
+        let from = Revision::start(search.revision + 1);
+        let mut visit = |change: IndexedChange<'_>| Ok(visit(change));
         if let Some(first) = chunks.first() {
             let mut cursor = search.kind.scan(rows, *first)?;
             for last in &chunks {
                 // Most chunks follow the one before, and a step costs less than a seek.
                 let row_key = search.kind.row_key(*last);
-                if cursor.is_before(&row_key) {
-                    cursor.next()?;
-                    cursor.skip_to(&row_key)?;
-                }
+                cursor.step_or_skip_to(&row_key, 1)?;
                 if cursor.key() != row_key {
                     return Err(damaged("a chunk"));
                 }
-                visit_encoded(cursor.value(), from, &mut visit)?;
+                if visit_encoded(cursor.value(), from, &mut visit)?.is_some() {
+                    return Ok(false);
+                }
             }
         }
-        visit_encoded(&self.tail, from, &mut visit)?;
-        Ok(true)
+        Ok(visit_encoded(&self.tail, from, &mut visit)?.is_none())
     }
 
     /// Checks the uncompacted changes against families `key` and `hist`, and the rows of each chunk against each other.
@@ -374,10 +351,10 @@ impl ChangeIndex {
         let mut chunks = RowKind::Changes.scan(rows, from)?;
         while chunks.is_valid() {
             let last = last_of_chunk(chunks.key())?;
-            let (creations_and_deletions, summary) = derive_rows(chunks.value());
+            let (creations_and_deletions, summary) = derive_rows(chunks.value(), last);
             let row = |kind: RowKind| rows.get(Family::ChangeIndex, &kind.row_key(last));
             if row(RowKind::CreationsAndDeletions)?.unwrap_or_default() != creations_and_deletions
-                || row(RowKind::Summary)?.unwrap_or_default() != summary
+                || row(RowKind::Summary)?.unwrap_or_default() != summary.encode()
             {
                 return Err(damaged("a chunk"));
             }
@@ -400,29 +377,30 @@ pub(crate) struct Search<'a> {
 
 impl Search<'_> {
     /// The last revisions of the chunks that it must read, unless they cost too much.
-    fn find_chunks(&self, rows: &impl Read) -> Result<Option<Vec<Revision>>, Error> {
+    fn find_chunks<'a>(
+        &self,
+        summaries: impl Iterator<Item = &'a Summary>,
+    ) -> Option<Vec<Revision>> {
         let mut chunks = Vec::new();
         let mut bytes = 0;
-        let mut cursor = RowKind::Summary.scan(rows, Revision::start(self.revision + 1))?;
-        while cursor.is_valid() {
-            let summary = Summary::decode(cursor.value()).ok_or_else(|| damaged("a summary"))?;
-            let needed_bytes = match (self.kind, summary.row_bytes) {
+        for summary in summaries {
+            let [all_bytes, counted_bytes] = summary.row_bytes;
+            let (row_bytes, prefixes) = match self.kind {
                 // Such a chunk only changes again what has already changed since.
-                (RowKind::Changes, _) if summary.oldest_superseded > self.revision => 0,
-                (RowKind::Changes, [all, _]) => all,
-                (_, [_, creations_and_deletions]) => creations_and_deletions,
+                RowKind::Changes if summary.oldest_superseded > self.revision => (0, &[][..]),
+                RowKind::Changes => (all_bytes, std::slice::from_ref(&summary.prefix)),
+                _ => (counted_bytes, &summary.counted_prefixes[..]),
             };
-            if needed_bytes > 0 && summary.may_have(self.keys) {
-                chunks.push(last_of_chunk(cursor.key())?);
-                bytes += needed_bytes as usize;
+            if row_bytes > 0 && prefixes.iter().any(|prefix| self.keys.overlaps(prefix)) {
+                chunks.push(summary.last);
+                bytes += CHUNK_COST_BYTES + row_bytes as usize;
             }
-            bytes += SUMMARY_COST_BYTES;
+            bytes += PREFIX_COST_BYTES * prefixes.len().max(1);
             if bytes > self.max_bytes {
-                return Ok(None);
+                return None;
             }
-            cursor.next()?;
         }
-        Ok(Some(chunks))
+        Some(chunks)
     }
 }
 

@@ -182,6 +182,16 @@ pub trait Cursor {
         }
         Ok(())
     }
+    /// Like [`Cursor::skip_to`], for a row that is probably near: it first tries some steps, which cost less.
+    fn step_or_skip_to(&mut self, key: &[u8], max_steps: usize) -> Result<(), EngineError> {
+        for _ in 0..max_steps {
+            if !self.is_before(key) {
+                return Ok(());
+            }
+            self.next()?;
+        }
+        self.skip_to(key)
+    }
     /// Whether the cursor is on a row below `key`.
     fn is_before(&self, key: &[u8]) -> bool {
         self.is_valid() && self.key() < key

@@ -14,10 +14,12 @@ use crate::{
 
 /// Maximum number of rows of family `key` that one `multi_get` fetches.
 const MAX_ROWS_PER_FETCH: usize = 256;
-/// The rows that a read fetches at first. The number then grows while fetches stay within [`FETCH_BYTES`].
-const INITIAL_ROWS_PER_FETCH: usize = 16;
-/// The approximate number of bytes that one `multi_get` should fetch.
-const FETCH_BYTES: usize = 1 << 20;
+/// The rows that a read fetches at first. Their size tells how many to fetch next, and how long the response will be.
+pub(crate) const SAMPLE_ROWS: usize = 16;
+/// The approximate number of bytes that one fetch should have. They then stay in the CPU's cache until they are copied.
+pub(crate) const FETCH_BYTES: usize = 512 << 10;
+/// Maximum number of versions that a list gathers before it fetches them. That is a whole page of Kubernetes.
+pub(crate) const MAX_PENDING_VERSIONS: usize = 512;
 /// Opening a cursor pays off from this many versions on.
 const MIN_SCANNED_VERSIONS: usize = if cfg!(test) { 3 } else { 32 };
 /// Versions are scanned if most of them are at most this many changes apart. Otherwise they are looked up.
@@ -27,26 +29,45 @@ const MAX_STEPS: i64 = 6;
 
 /// How many bytes one read may return, and how many rows it fetches at once.
 #[derive(Debug)]
-pub(crate) struct ReadBudget {
+pub struct ReadBudget {
     remaining: Cell<usize>,
+    is_tentative: bool,
     rows_per_fetch: Cell<usize>,
 }
 
 impl ReadBudget {
-    /// A budget of `bytes` bytes of rows.
+    /// A budget of about `bytes` bytes of rows.
     pub fn new(bytes: usize) -> Self {
         Self {
             remaining: Cell::new(bytes),
-            rows_per_fetch: Cell::new(INITIAL_ROWS_PER_FETCH),
+            is_tentative: false,
+            rows_per_fetch: Cell::new(SAMPLE_ROWS),
         }
     }
 
+    /// The same for a caller that repeats a read with a larger budget after [`Error::TooLong`]. The read then already
+    /// fails when its first rows suggest that it is too long, which saves most of the first attempt.
+    pub fn tentative(bytes: usize) -> Self {
+        Self {
+            is_tentative: true,
+            ..Self::new(bytes)
+        }
+    }
+
+    /// Announces that the read will probably spend this many more bytes.
+    pub(crate) fn expect(&self, bytes: usize) -> Result<(), Error> {
+        if self.is_tentative && bytes > self.remaining() {
+            return Err(Error::TooLong);
+        }
+        Ok(())
+    }
+
     /// The bytes that are not spent yet.
-    pub fn remaining(&self) -> usize {
+    pub(crate) fn remaining(&self) -> usize {
         self.remaining.get()
     }
 
-    pub fn spend(&self, bytes: usize) -> Result<(), Error> {
+    pub(crate) fn spend(&self, bytes: usize) -> Result<(), Error> {
         let remaining = self.remaining.get().checked_sub(bytes);
         self.remaining.set(remaining.ok_or(Error::TooLong)?);
         Ok(())
@@ -112,9 +133,7 @@ impl<R: Read> Reader<'_, R> {
     }
 
     fn scan_versions(&self, wanted: &[Wanted], versions: &mut [Bytes]) -> Result<(), Error> {
-        let (Some(&(first, _)), Some(&(last, _))) = (wanted.first(), wanted.last()) else {
-            return Ok(());
-        };
+        let (first, last) = (wanted[0].0, wanted[wanted.len() - 1].0);
         let end = Revision::start(last.main + 1).to_bytes();
         let mut cursor = self.rows.scan(Family::Key, &first.to_bytes(), Some(&end))?;
         let mut previous = first;

@@ -4,6 +4,8 @@
 use prost::encoding::{decode_varint, encoded_len_varint};
 use proto::mvccpb::KeyValue;
 
+use crate::error::Error;
+
 /// The wire types of protobuf.
 const VARINT: u8 = 0;
 const BYTES: u8 = 2;
@@ -84,6 +86,24 @@ pub(crate) fn leading_key(encoded: &[u8]) -> Option<&[u8]> {
     rest.get(..usize::try_from(length).ok()?)
 }
 
+/// The fields of an encoded KeyValue before its value, and those after it. Together they are the KeyValue without it.
+pub(crate) fn around_value(encoded: &[u8]) -> Result<[&[u8]; 2], Error> {
+    const VALUE_TAG: u8 = 5 << 3 | BYTES;
+    let damaged = || Error::Damaged("a row is no KeyValue".to_owned());
+    let mut rest = encoded;
+    while let Some((&tag, mut after)) = rest.split_first() {
+        let varint = decode_varint(&mut after).map_err(|_| damaged())?;
+        if tag & 7 == BYTES {
+            after = after.get(varint as usize..).ok_or_else(damaged)?;
+        }
+        if tag == VALUE_TAG {
+            return Ok([&encoded[..encoded.len() - rest.len()], after]);
+        }
+        rest = after;
+    }
+    Ok([encoded, &[]])
+}
+
 #[cfg(test)]
 mod tests {
     use prost::Message;
@@ -111,6 +131,12 @@ mod tests {
             assert_eq!(bytes, kv.encode_to_vec());
             assert_eq!(leading_key(&bytes).unwrap_or_default(), kv.key);
             assert_eq!(KeyValueRef::of(&kv).encoded_len(), bytes.len());
+            let without_value = KeyValue {
+                value: [].as_slice().into(),
+                ..kv
+            };
+            let parts = around_value(&bytes).unwrap();
+            assert_eq!(parts.concat(), without_value.encode_to_vec());
         }
     }
 }

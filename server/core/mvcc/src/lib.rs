@@ -21,6 +21,7 @@ mod compaction;
 #[cfg(any(test, feature = "conformance"))]
 pub mod conformance;
 mod counts;
+mod encoded;
 mod engine;
 mod error;
 mod event;
@@ -40,8 +41,8 @@ mod revision;
 mod rows;
 mod shortlist;
 mod size;
-
 mod store;
+mod summaries;
 mod sweep;
 #[cfg(test)]
 mod tests;
@@ -56,6 +57,7 @@ pub use compaction::{CompactionHash, CompactionProgress};
 pub use engine::{Cursor, Engine, EngineError, Family, Fault, Read, is_empty_range};
 pub use error::Error;
 pub use event::{Event, EventKind, RevisionEvents};
+pub use fetch::ReadBudget;
 pub use hash::KeyValueHash;
 pub use history::{HistoryPiece, Selection};
 pub use import::{Import, is_internal_row, read_version};

@@ -6,7 +6,7 @@
 //! Either of them can cost a thousand times as much as the other. The index has the changes of all ranges, and `hist`
 //! has the keys that this range ever had, whose number is not known. So a read takes turns: see [`Attempts`].
 
-use std::{iter::Peekable, vec};
+use std::{iter::Peekable, ops::ControlFlow, vec};
 
 use crate::{
     change_index::{RowKind, Search},
@@ -21,8 +21,6 @@ use crate::{
 const HISTORY_COST_BYTES_PER_KEY: usize = if cfg!(test) { 100 } else { 2048 };
 /// The same for opening a cursor on that family, which has many files.
 const HISTORY_COST_BYTES_PER_SCAN: usize = if cfg!(test) { 100 } else { 128 << 10 };
-/// A range keeps at most this many bytes of keys from the index. With more, it reads family `hist`.
-const MAX_LISTED_BYTES: usize = if cfg!(test) { 400 } else { 4 << 20 };
 /// A cursor steps over at most this many versions of one key. Beyond that, a seek costs less.
 const MAX_CURSOR_STEPS: usize = if cfg!(test) { 2 } else { 8 };
 
@@ -88,12 +86,13 @@ impl<R: Read> Reader<'_, R> {
         })
     }
 
-    /// The same from the index of changes, unless that costs too much time or memory.
+    /// The same from the index of changes, unless that takes too long, or more memory than the response may.
     fn list_superseded(
         &self,
         search: &Search<'_>,
         limit: usize,
     ) -> Result<Option<VersionList>, Error> {
+        let entry_bytes = |key: &[u8]| key.len() + size_of::<(Vec<u8>, Revision)>();
         let mut versions = VersionList::new();
         let mut listed_bytes = 0;
         let mut first_unwanted: Option<Vec<u8>> = None;
@@ -107,21 +106,25 @@ impl<R: Read> Reader<'_, R> {
             };
             if version.main > search.revision
                 || version == Revision::NONE
-                || listed_bytes > MAX_LISTED_BYTES
                 || !wanted.contains(change.key)
             {
-                return;
+                return ControlFlow::Continue(());
             }
-            listed_bytes += change.key.len() + size_of::<(Vec<u8>, Revision)>();
+            listed_bytes += entry_bytes(change.key);
+            if listed_bytes > self.budget.remaining() {
+                return ControlFlow::Break(());
+            }
             versions.push((change.key.to_vec(), version));
             if versions.len() / 2 > limit {
                 // Keep the lowest keys, and end the range after them. Most later changes then need no place.
                 versions.select_nth_unstable(limit);
                 first_unwanted = versions.drain(limit..).next().map(|(key, _)| key);
+                listed_bytes = versions.iter().map(|(key, _)| entry_bytes(key)).sum();
             }
+            ControlFlow::Continue(())
         })?;
 
-        if !is_found || listed_bytes > MAX_LISTED_BYTES {
+        if !is_found {
             return Ok(None);
         }
         versions.sort_unstable();
@@ -133,9 +136,10 @@ impl<R: Read> Reader<'_, R> {
         if is_empty_range(keys.lower, keys.upper) {
             return Ok(0);
         }
-        let known = self
-            .past_counts
-            .and_then(|counts| counts.smallest_around(keys, revision));
+        // A count of the recent past is cheap, and would only displace others.
+        let is_recent = self.change_index.has_few_after(revision);
+        let past_counts = self.past_counts.filter(|_| !is_recent);
+        let known = past_counts.and_then(|counts| counts.smallest_around(keys, revision));
         let count = match known {
             Some(known) if known.lower == keys.lower => return Ok(known.count),
             Some(known) => {
@@ -144,34 +148,30 @@ impl<R: Read> Reader<'_, R> {
                     upper: Some(keys.lower),
                     single: false,
                 };
-                let (earlier_keys, _) = self.count_by_growth(earlier_pages, revision)?;
+                let earlier_keys = self.count_by_growth(earlier_pages, revision)?;
                 known.count.checked_sub(earlier_keys).ok_or_else(|| {
                     Error::Damaged("a range has fewer keys than a part of it".to_owned())
                 })?
             }
-            None => match self.count_by_growth(keys, revision)? {
-                (count, Effort::FirstAttempt) => return Ok(count),
-                (count, Effort::History) => count,
-            },
+            None => self.count_by_growth(keys, revision)?,
         };
-        if let Some(counts) = self.past_counts {
+        if let Some(counts) = past_counts {
             counts.record(keys, revision, count);
         }
         Ok(count)
     }
 
     /// Counts the keys that a range has now, less those that it has gained since a past revision.
-    fn count_by_growth(&self, keys: KeyRange<'_>, revision: i64) -> Result<(u64, Effort), Error> {
+    fn count_by_growth(&self, keys: KeyRange<'_>, revision: i64) -> Result<u64, Error> {
         let live_keys = self.live_keys_at_most(keys);
         let attempts = Attempts::new(RowKind::CreationsAndDeletions, keys, revision, live_keys);
-        let (growth, effort) = match self.growth_from_index(&attempts.search)? {
-            Some(growth) => (growth, Effort::FirstAttempt),
-            None => (self.growth_from_history(attempts)?, Effort::History),
+        let growth = match self.growth_from_index(&attempts.search)? {
+            Some(growth) => growth,
+            None => self.growth_from_history(attempts)?,
         };
         let current = self.counts.count(self.rows, keys.lower, keys.upper)?;
-        let count = u64::try_from(current as i64 - growth)
-            .map_err(|_| Error::Damaged("history has more creations than keys".to_owned()))?;
-        Ok((count, effort))
+        u64::try_from(current as i64 - growth)
+            .map_err(|_| Error::Damaged("history has more creations than keys".to_owned()))
     }
 
     fn growth_from_index(&self, search: &Search<'_>) -> Result<Option<i64>, Error> {
@@ -180,6 +180,7 @@ impl<R: Read> Reader<'_, R> {
             if change.growth() != 0 && search.keys.contains(change.key) {
                 growth += change.growth();
             }
+            ControlFlow::Continue(())
         })?;
         Ok(is_found.then_some(growth))
     }
@@ -203,12 +204,6 @@ impl<R: Read> Reader<'_, R> {
         }
         Ok(growth)
     }
-}
-
-/// What a count took. Only one that needed family `hist` is worth keeping.
-enum Effort {
-    FirstAttempt,
-    History,
 }
 
 /// The versions that a range had at a past revision and that were superseded since, in the order of their keys.
@@ -297,28 +292,16 @@ impl<'a> HistoryKeys<'a> {
         let (key, change) = rows::decode_history_key(self.cursor.key())?;
         if change.main <= self.revision {
             // This change is too old. Go to the key's first later change, or to the next key if there is none.
-            self.skip_to(&rows::history_key(&key, Revision::start(self.revision + 1)))?;
+            let later = rows::history_key(&key, Revision::start(self.revision + 1));
+            self.cursor.step_or_skip_to(&later, MAX_CURSOR_STEPS)?;
         }
 
         let mut superseded = None;
         let end = rows::history_end(&key);
         if self.cursor.is_before(&end) {
             superseded = Some(rows::decode_superseded(self.cursor.value())?.revision);
-            self.skip_to(&end)?;
+            self.cursor.step_or_skip_to(&end, MAX_CURSOR_STEPS)?;
         }
         Ok(Some(HistoryKey { key, superseded }))
-    }
-
-    /// Moves the cursor to the first row at or after `target`. It tries a few steps and then seeks, because one key may
-    /// have millions of versions.
-    fn skip_to(&mut self, target: &[u8]) -> Result<(), Error> {
-        for _ in 0..MAX_CURSOR_STEPS {
-            self.cursor.next()?;
-            if !self.cursor.is_before(target) {
-                return Ok(());
-            }
-        }
-        self.cursor.skip_to(target)?;
-        Ok(())
     }
 }

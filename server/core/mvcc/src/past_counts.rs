@@ -1,7 +1,7 @@
 //! The counts that reads of the distant past have found.
 //!
-//! Each page of a list reports how many keys are left. Where the index of changes does not help, that takes the history
-//! of all of them. But a count at a past revision never changes, so the next page subtracts only the keys in between.
+//! Each page of a list reports how many keys are left. That takes all creations and deletions since its revision, or
+//! the history of all those keys. But a past count never changes, so the next page subtracts only the keys in between.
 
 use std::{collections::VecDeque, sync::Arc};
 

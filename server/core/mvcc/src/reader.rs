@@ -22,9 +22,10 @@ use proto::{
 use crate::{
     change_index::ChangeIndex,
     counts::Counts,
+    encoded::EncodedSink,
     engine::{Cursor, Family, Read},
     error::Error,
-    fetch::ReadBudget,
+    fetch::{MAX_PENDING_VERSIONS, ReadBudget, SAMPLE_ROWS},
     key_value::leading_key,
     newest::VersionCache,
     past_counts::PastCounts,
@@ -32,13 +33,6 @@ use crate::{
     rows::{self, Current},
     shortlist::Shortlist,
 };
-
-/// Maximum number of versions that a list gathers before it fetches them. That is a whole page of Kubernetes.
-const MAX_PENDING_VERSIONS: usize = 512;
-/// The size of a range response is estimated from this many of its rows.
-const SAMPLE_ROWS: usize = 16;
-/// Maximum number of bytes reserved for a range response before its rows are read.
-const MAX_RESERVE_BYTES: usize = 4 << 20;
 
 /// A range of keys as etcd's requests give it.
 #[derive(Clone, Copy, Debug)]
@@ -65,6 +59,12 @@ impl<'a> KeyRange<'a> {
             return key == self.lower;
         }
         self.upper.is_none_or(|upper| key < upper) && key >= self.lower
+    }
+
+    /// Whether a range of several keys may contain one that begins with `prefix`.
+    pub fn overlaps(&self, prefix: &[u8]) -> bool {
+        self.upper.is_none_or(|upper| prefix < upper)
+            && (prefix >= self.lower || self.lower.starts_with(prefix))
     }
 }
 
@@ -193,33 +193,22 @@ impl<R: Read> Reader<'_, R> {
         Ok(response)
     }
 
-    /// Answers a range with its KeyValues already encoded. Unless they must be inspected or changed, their bytes are
+    /// Answers a range with its KeyValues already encoded. Unless they must be filtered or sorted, their bytes are
     /// copied from the rows into the response.
     pub fn range_framed(&self, request: &RangeRequest) -> Result<framed::RangeResponse, Error> {
         let is_ascending_by_key =
             request.sort_target() == SortTarget::Key && request.sort_order() != SortOrder::Descend;
-        if request.count_only || request.keys_only || is_filtered(request) || !is_ascending_by_key {
+        if request.count_only || is_filtered(request) || !is_ascending_by_key {
             return Ok(self.range(request)?.into());
         }
         let revision = self.resolve_revision(request.revision)?;
         let keys = KeyRange::new(&request.key, &request.range_end);
-        let limit = limit(request);
-        let mut sink = EncodedSink::new(self, keys, limit);
-        let more = self.walk(keys, revision, limit, &mut sink)?;
-        let kvs = sink.finish()?;
-        Ok(framed::RangeResponse {
-            header: self.header(),
-            count: if more {
-                self.count(keys, revision)? as i64
-            } else {
-                kvs.count() as i64
-            },
-            kvs,
-            more,
-        })
+        let mut sink = EncodedSink::new(self, request, revision);
+        let more = self.walk(keys, revision, limit(request), &mut sink)?;
+        sink.finish(more)
     }
 
-    fn header(&self) -> Option<ResponseHeader> {
+    pub fn header(&self) -> Option<ResponseHeader> {
         Some(ResponseHeader {
             revision: self.revision,
             ..ResponseHeader::default()
@@ -397,8 +386,14 @@ impl<R: Read> Reader<'_, R> {
                 _ => None,
             })
             .collect();
-        for batch in incomplete.chunks_mut(MAX_PENDING_VERSIONS) {
+        let mut unread_count = incomplete.len();
+        let (sample, rest) = incomplete.split_at_mut(SAMPLE_ROWS.min(unread_count));
+        let batches = std::iter::once(sample).chain(rest.chunks_mut(MAX_PENDING_VERSIONS));
+        for batch in batches.filter(|batch| !batch.is_empty()) {
             let rows = self.versions(batch.iter().map(|(revision, _)| *revision))?;
+            let row_bytes = rows.iter().map(Bytes::len).sum::<usize>() / rows.len();
+            unread_count -= rows.len();
+            self.budget.expect(row_bytes * unread_count)?;
             for ((_, version), row) in batch.iter_mut().zip(rows) {
                 version.kv = decode_shared_kv(&row)?;
                 version.unread = Unread::Nothing;
@@ -409,13 +404,13 @@ impl<R: Read> Reader<'_, R> {
 }
 
 /// A row of family `cur`: owned if it comes from a lookup, and borrowed if from a cursor.
-enum Row<'a> {
+pub(crate) enum Row<'a> {
     Owned(Bytes),
     Borrowed(&'a [u8]),
 }
 
 /// Takes the versions that [`Reader::walk`] finds.
-trait Sink {
+pub(crate) trait Sink {
     /// Adds the newest version of a key.
     fn add_current(&mut self, row: Row<'_>) -> Result<(), Error>;
     /// Adds a superseded version, given by its revision in family `key`.
@@ -475,113 +470,6 @@ impl Sink for DecodedSink<'_> {
             unread: Unread::Everything(revision),
         });
         Ok(())
-    }
-}
-
-/// Collects versions in their wire format.
-struct EncodedSink<'a, R> {
-    reader: &'a Reader<'a, R>,
-    keys: KeyRange<'a>,
-    limit: Option<usize>,
-    output: framed::KeyValuesBuilder,
-    /// Versions that wait for a read from family `key`. Loaded versions wait behind an unread one, to keep the key
-    /// order.
-    pending: Vec<PendingVersion>,
-}
-
-/// A version that cannot be added to the response yet.
-enum PendingVersion {
-    /// The encoded KeyValue.
-    Loaded(Bytes),
-    /// The revision under which family `key` has the KeyValue.
-    Unread(Revision),
-}
-
-impl<'a, R: Read> EncodedSink<'a, R> {
-    fn new(reader: &'a Reader<'a, R>, keys: KeyRange<'a>, limit: Option<usize>) -> Self {
-        Self {
-            reader,
-            keys,
-            limit,
-            output: framed::KeyValuesBuilder::default(),
-            pending: Vec::new(),
-        }
-    }
-
-    fn defer(&mut self, version: PendingVersion) -> Result<(), Error> {
-        self.pending.push(version);
-        if self.pending.len() >= MAX_PENDING_VERSIONS {
-            self.fetch()?;
-        }
-        Ok(())
-    }
-
-    /// Reads the unread versions, and adds all pending versions to the response.
-    fn fetch(&mut self) -> Result<(), Error> {
-        let unread = self.pending.iter().filter_map(|version| match version {
-            PendingVersion::Loaded(_) => None,
-            PendingVersion::Unread(revision) => Some(*revision),
-        });
-        let mut fetched = self.reader.versions(unread)?.into_iter();
-        for version in std::mem::take(&mut self.pending) {
-            let encoded = match version {
-                PendingVersion::Loaded(encoded) => Some(encoded),
-                PendingVersion::Unread(_) => fetched.next(),
-            };
-            if let Some(encoded) = encoded {
-                self.push(&encoded);
-            }
-        }
-        Ok(())
-    }
-
-    fn push(&mut self, encoded: &[u8]) {
-        self.output.push(encoded);
-        // Estimate the response's size from its first rows and reserve it once, because growing would copy it.
-        if self.output.count() == SAMPLE_ROWS {
-            let max_keys = self
-                .reader
-                .counts
-                .count_at_most(self.keys.lower, self.keys.upper);
-            let max_keys = usize::try_from(max_keys)
-                .unwrap_or(usize::MAX)
-                .min(self.limit.unwrap_or(usize::MAX));
-            // Dividing by one row less leaves a margin, because later rows may be a little longer.
-            let row_bytes = self.output.byte_len().div_ceil(SAMPLE_ROWS - 1);
-            let estimated_bytes = row_bytes.saturating_mul(max_keys);
-            let missing_bytes = estimated_bytes.saturating_sub(self.output.byte_len());
-            self.output.reserve(missing_bytes.min(MAX_RESERVE_BYTES));
-        }
-    }
-
-    fn finish(mut self) -> Result<framed::KeyValues, Error> {
-        self.fetch()?;
-        Ok(self.output.finish())
-    }
-}
-
-impl<R: Read> Sink for EncodedSink<'_, R> {
-    fn add_current(&mut self, row: Row<'_>) -> Result<(), Error> {
-        let row = match &row {
-            Row::Owned(row) => &row[..],
-            Row::Borrowed(row) => row,
-        };
-        // A row holds its whole KeyValue only if that is short. A long one must be read from family `key`, and later
-        // versions wait behind it to keep the key order.
-        match rows::split_current(row)? {
-            (_, Some(encoded)) if self.pending.is_empty() => {
-                self.push(encoded);
-                Ok(())
-            }
-            (_, Some(encoded)) => {
-                self.defer(PendingVersion::Loaded(Bytes::copy_from_slice(encoded)))
-            }
-            (revision, None) => self.defer(PendingVersion::Unread(revision)),
-        }
-    }
-
-    fn add_superseded(&mut self, revision: Revision) -> Result<(), Error> {
-        self.defer(PendingVersion::Unread(revision))
     }
 }
 

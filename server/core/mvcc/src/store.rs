@@ -270,10 +270,10 @@ impl<S: Read> View<S> {
     pub fn visits_few_rows(&self, request: &RangeRequest) -> bool {
         let visits_all_keys = !request.count_only && max_keys_to_read(request).is_none();
         let is_current = request.revision <= 0 || request.revision >= self.revision();
-        let has_few_changes = self.change_index.has_few_after(request.revision);
+        let has_few_changes = || self.change_index.has_few_after(request.revision);
         let is_single_key = request.range_end.is_empty();
         is_single_key
-            || (!visits_all_keys && (is_current || has_few_changes))
+            || (!visits_all_keys && (is_current || has_few_changes()))
             || self.key_count_at_most(&request.key, &request.range_end) <= FEW_KEYS
     }
 
@@ -294,27 +294,28 @@ impl<S: Read> View<S> {
         request: &RangeRequest,
         max_bytes: usize,
     ) -> Result<RangeResponse, Error> {
-        self.bounded_reader(max_bytes).range(request)
+        self.bounded_reader(ReadBudget::new(max_bytes))
+            .range(request)
     }
 
-    /// Answers a range with its KeyValues in their wire format, for a server to send. Reads at most about `max_bytes`.
+    /// Answers a range with its KeyValues in their wire format, for a server to send.
     ///
     /// # Errors
     /// As [`View::range`], and [`Error::TooLong`].
     pub fn range_framed(
         &self,
         request: &RangeRequest,
-        max_bytes: usize,
+        budget: ReadBudget,
     ) -> Result<framed::RangeResponse, Error> {
-        self.bounded_reader(max_bytes).range_framed(request)
+        self.bounded_reader(budget).range_framed(request)
     }
 
-    /// Answers a transaction that only reads ([`crate::is_read_only`]). Reads at most about `max_bytes`.
+    /// Answers a transaction that only reads ([`crate::is_read_only`]).
     ///
     /// # Errors
     /// The error of a range in the chosen branch, [`Error::TooLong`], or an engine error.
-    pub fn txn(&self, request: &TxnRequest, max_bytes: usize) -> Result<TxnResponse, Error> {
-        let reader = self.bounded_reader(max_bytes);
+    pub fn txn(&self, request: &TxnRequest, budget: ReadBudget) -> Result<TxnResponse, Error> {
+        let reader = self.bounded_reader(budget);
         let path = BranchPath::evaluate(&reader, request)?;
         path.check(&reader, request)?;
         path.read(&reader, request)
@@ -337,11 +338,10 @@ impl<S: Read> View<S> {
     }
 
     pub(crate) fn reader(&self) -> Reader<'_, S> {
-        self.bounded_reader(usize::MAX)
+        self.bounded_reader(ReadBudget::default())
     }
 
-    /// A reader that reads at most `max_bytes`.
-    fn bounded_reader(&self, max_bytes: usize) -> Reader<'_, S> {
+    fn bounded_reader(&self, budget: ReadBudget) -> Reader<'_, S> {
         Reader {
             rows: &self.snapshot,
             counts: &self.counts,
@@ -350,7 +350,7 @@ impl<S: Read> View<S> {
             past_counts: Some(&self.past_counts),
             revision: self.counters.revision,
             compacted: self.compacted,
-            budget: ReadBudget::new(max_bytes),
+            budget,
         }
     }
 

@@ -23,7 +23,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use crate::{
     CompactionProgress, Engine, Error, EventKind, Family, Import, KeyValueHash, MemEngine,
-    MemSnapshot, RevisionEvents, Store, View, WriteBatch, Writer, is_internal_row,
+    MemSnapshot, ReadBudget, RevisionEvents, Store, View, WriteBatch, Writer, is_internal_row,
     revision::{Revision, RowKey},
     rows,
 };
@@ -458,7 +458,7 @@ impl Harness {
             let response = view.range(&request);
             let framed = response.clone().map(framed::RangeResponse::from);
             assert_eq!(
-                view.range_framed(&request, usize::MAX),
+                view.range_framed(&request, ReadBudget::default()),
                 framed,
                 "{request:?}"
             );
@@ -1296,7 +1296,7 @@ fn framed_range_matches_plain_range() {
             ..RangeRequest::default()
         };
         let plain = view.range(&request).unwrap();
-        let framed = view.range_framed(&request, usize::MAX).unwrap();
+        let framed = view.range_framed(&request, ReadBudget::default()).unwrap();
         let returned_count = if limit == 0 { 1500 } else { limit };
         assert_eq!(
             (framed.kvs.count() as i64, framed.count),
@@ -1304,6 +1304,42 @@ fn framed_range_matches_plain_range() {
         );
         assert_eq!(framed.more, returned_count < 1500);
         assert_eq!(framed, plain.into(), "{revision} {limit}");
+    }
+}
+
+/// A guess must not refuse a response that fits, and neither must the memory of a past list's keys.
+#[test]
+fn range_that_fits_its_budget_is_answered() {
+    const KEYS: usize = 100;
+    let mut store = Store::open(Arc::new(MemEngine::default())).unwrap();
+    let mut put_all = |value_bytes: fn(usize) -> usize| {
+        let mut writer = store.begin();
+        for key in 0..KEYS {
+            let request = PutRequest {
+                key: format!("{key:02}").into(),
+                value: vec![7; value_bytes(key)].into(),
+                ..PutRequest::default()
+            };
+            writer.put(&request).unwrap();
+        }
+        writer.commit().unwrap();
+        store.view()
+    };
+    let past = put_all(|_| 0).revision();
+    let view = put_all(|key| if key < 20 { 5000 } else { 0 });
+
+    for revision in [past, 0] {
+        let request = RangeRequest {
+            key: Bytes::from_static(&[0]),
+            range_end: Bytes::from_static(&[0]),
+            revision,
+            ..RangeRequest::default()
+        };
+        let expected = framed::RangeResponse::from(view.range(&request).unwrap());
+        let bytes = expected.kvs.byte_len();
+        let within = |bytes| view.range_framed(&request, ReadBudget::new(bytes));
+        assert_eq!(within(2 * bytes), Ok(expected));
+        assert_eq!(within(bytes / 2), Err(Error::TooLong));
     }
 }
 

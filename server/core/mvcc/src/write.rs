@@ -285,8 +285,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         }
         self.compacted = revision;
         self.compact_revisions.push(revision);
-        // A start could not read a tail again whose rows the compaction has deleted.
-        Arc::make_mut(&mut self.change_index).save_tail(&mut self.overlay.batch);
+        Arc::make_mut(&mut self.change_index).compact(revision, &mut self.overlay.batch);
         let scheduled = Revision::start(revision).to_bytes();
         self.put_row(Family::Meta, rows::SCHEDULED_COMPACT, &scheduled)
     }

@@ -13,10 +13,11 @@ mod shapes;
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use mvcc::{Engine, Family, Read, Revision, Selection, Store, View, WriteBatch};
+use mvcc::{Engine, Family, Read, ReadBudget, Revision, Selection, Store, View, WriteBatch};
 use proto::etcdserverpb::{
-    RangeRequest,
+    RangeRequest, RequestOp, TxnRequest,
     range_request::{SortOrder, SortTarget},
+    request_op::Request,
 };
 use rand::{
     Rng, SeedableRng,
@@ -130,9 +131,86 @@ fn first_page_of_an_old_list_reads_only_the_first_renewals() {
     let view = run.add_shape(shapes::Shape::Restarted).drained_view();
     let (response, cost) = measure(|| view.range(&page).unwrap());
     assert_eq!(response.count as usize, KEYS);
-    // Of the index of changes it reads the summaries, and the chunks of one renewal.
+    // Of the index of changes it reads only the chunks of one renewal.
     assert!(cost.bytes <= KEYS * law::SHORT_ROW_BYTES, "{cost:?}");
     assert!(cost.entries < KEYS / 2, "{cost:?}");
+}
+
+#[test]
+fn old_list_of_a_quiet_prefix_costs_nothing_for_changes_elsewhere() {
+    const KEYS: usize = 2000;
+    const OTHER_CHANGES: usize = 100_000;
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    // A restart keeps only one prefix for each chunk of the index.
+    for (other_prefixes, restarts) in [(["a", "c"], false), (["c/a", "c/b"], true)] {
+        let folder = tempfile::tempdir().unwrap();
+        let mut run = Run::new(folder.path(), 1);
+        let put = |prefix, number| Write::put(format!("r/{prefix}/{number:07}"), 0);
+        run.write((0..KEYS).map(|number| put("b", number)).collect());
+        let page = RangeRequest {
+            key: "r/b/".into(),
+            range_end: "r/b0".into(),
+            revision: run.store.view().revision(),
+            limit: 10,
+            ..RangeRequest::default()
+        };
+        let other_puts = (0..OTHER_CHANGES).map(|number| put(other_prefixes[number % 2], number));
+        run.write(other_puts.collect());
+        if restarts {
+            run = run.add_shape(shapes::Shape::Restarted);
+        }
+
+        let view = run.drained_view();
+        let (response, cost) = measure(|| view.range(&page).unwrap());
+        assert_eq!(response.count as usize, KEYS);
+        // The count scans the buckets at the ends of the range. The changes fill 290 chunks.
+        assert!(cost.entries <= 2 * law::BUCKET_KEYS, "{cost:?}");
+        assert!(cost.bytes <= 100_000, "{cost:?}");
+    }
+}
+
+/// Like a page of Kubernetes' pods.
+#[test]
+fn page_of_long_values_is_read_and_held_once() {
+    const KEYS: usize = 500;
+    const VALUE_BYTES: usize = 12_000;
+    const SMALL_BUDGET: usize = 4 << 20;
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    let folder = tempfile::tempdir().unwrap();
+    let mut run = Run::new(folder.path(), 1);
+    let put = |number| Write::put(format!("a/{number:07}"), VALUE_BYTES);
+    run.write((0..KEYS).map(put).collect());
+    let view = run.drained_view();
+    let mut page = RangeRequest {
+        key: "a/".into(),
+        range_end: "a0".into(),
+        ..RangeRequest::default()
+    };
+
+    // The attempt of a server that does not know the size yet.
+    let txn = TxnRequest {
+        success: vec![RequestOp {
+            request: Some(Request::RequestRange(page.clone())),
+        }],
+        ..TxnRequest::default()
+    };
+    let tentative = || ReadBudget::tentative(SMALL_BUDGET);
+    for (error, cost) in [
+        measure(|| view.range_framed(&page, tentative()).err()),
+        measure(|| view.txn(&txn, tentative()).err()),
+    ] {
+        assert_eq!(error, Some(mvcc::Error::TooLong));
+        assert!(cost.bytes < SMALL_BUDGET / 10, "{cost:?}");
+    }
+
+    let (response, cost) = measure(|| view.range_framed(&page, ReadBudget::default()).unwrap());
+    assert_eq!(response.kvs.count(), KEYS);
+    assert!(cost.held_bytes < KEYS * VALUE_BYTES * 3 / 2, "{cost:?}");
+
+    page.keys_only = true;
+    let (response, cost) = measure(|| view.range_framed(&page, tentative()).unwrap());
+    assert_eq!(response.kvs.count(), KEYS);
+    assert!(cost.bytes <= KEYS * law::SHORT_ROW_BYTES, "{cost:?}");
 }
 
 /// Like the prefix of a lock: its history has far more keys than it has itself, and costs more than the index.
@@ -247,6 +325,37 @@ fn later_pages_of_an_old_list_read_only_their_own_history() {
     }
 }
 
+/// A limit proves nothing if the counters miss a way to read.
+#[test]
+fn counters_include_scans_and_lookups() {
+    const KEYS: usize = 100;
+    const VALUE_BYTES: usize = 10_000;
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    let folder = tempfile::tempdir().unwrap();
+    let mut run = Run::new(folder.path(), 1);
+    let put = |number| Write::put(format!("a/{number:07}"), VALUE_BYTES);
+    run.write((0..KEYS).map(put).collect());
+    let view = run.drained_view();
+    let rows = view.snapshot();
+
+    let (keys, scanned) = measure(|| {
+        let mut keys = Vec::new();
+        let mut cursor = rows.scan(Family::Key, b"", None).unwrap();
+        while cursor.is_valid() {
+            keys.push(cursor.key().to_vec());
+            cursor.next().unwrap();
+        }
+        keys
+    });
+    assert!(scanned.entries >= KEYS, "{scanned:?}");
+    let keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
+    let get_each = || keys.iter().for_each(|key| drop(rows.get(Family::Key, key)));
+    let get_all = || drop(rows.multi_get(Family::Key, &keys));
+    for cost in [scanned, measure(get_each).1, measure(get_all).1] {
+        assert!(cost.bytes >= KEYS * VALUE_BYTES, "{cost:?}");
+    }
+}
+
 /// Runs `request`, and returns its result with what it has cost on this thread.
 fn measure<T>(request: impl FnOnce() -> T) -> (T, Cost) {
     use PerfMetric::{
@@ -347,7 +456,7 @@ impl Run {
         let allowance = Allowance {
             entries: self.model.max_write_entries(&key),
             value_bytes: self.model.value_bytes(&key),
-            passed_bytes: 0,
+            ..Allowance::default()
         };
         // Drain the queue, so that RocksDB's counters see all reads of the write.
         self.drained_view();
@@ -424,7 +533,8 @@ impl Run {
             _ => {}
         }
 
-        let (response, cost) = measure(|| view.range_framed(&request, usize::MAX).unwrap());
+        let (response, cost) =
+            measure(|| view.range_framed(&request, ReadBudget::default()).unwrap());
         let expected_count = self.model.count(&request);
         assert_eq!(
             response.count, expected_count,

@@ -19,9 +19,12 @@ const FILES_PER_MERGE: i32 = 4;
 /// Family `hist` is merged less often, at this many new files. Its merges are expensive, because each file spans all
 /// keys. Its extra files cost little, because few requests read it.
 const HISTORY_FILES_PER_MERGE: i32 = 12;
-/// The size of the first level below 0 in the index of changes. Its three kinds of rows grow at three places, so each
-/// merge rewrites most of that level. RocksDB's default is 256 MiB.
-const CHANGE_INDEX_LEVEL_BYTES: u64 = 8 << 20;
+/// The further options of the index of changes. Its three kinds of rows grow at three places, so each new file spans
+/// all rows of the later kinds.
+/// - Each kind gets files of its own. The first, which is the largest, is then never rewritten.
+/// - The first level below 0 has 8 MiB instead of 256, because each merge rewrites the other kinds in it.
+const CHANGE_INDEX_OPTIONS: &str = "sst_partitioner_factory={id=SstPartitionerFixedPrefixFactory;length=1};\
+    max_bytes_for_level_base=8M";
 /// The size of the Bloom filters. More bits would cost more than the reads that they save.
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
 /// The size of a memtable's filter, as a part of [`MEMTABLE_BYTES`]. With small rows, that is ten bits for each key.
@@ -100,6 +103,9 @@ pub(crate) fn database_options(
     );
     db_options.set_keep_log_file_num(KEPT_INFO_LOG_COUNT);
     db_options.set_max_log_file_size(INFO_LOG_BYTES);
+    // Without statistics, the counters that `cost.rs` reads leave out the bytes of rows that a cursor steps to.
+    #[cfg(test)]
+    db_options.enable_statistics();
     let cache = Cache::new_lru_cache(options.cache_bytes);
     let families = Family::ALL
         .into_iter()
@@ -114,6 +120,14 @@ pub(crate) fn files_per_merge(family: Family) -> i32 {
         Family::History => HISTORY_FILES_PER_MERGE,
         _ => FILES_PER_MERGE,
     }
+}
+
+fn parse_text_options(family: Family) -> Result<rocksdb::Options, rocksdb::Error> {
+    let text = match family {
+        Family::ChangeIndex => &format!("{OPTIONS_AS_TEXT};{CHANGE_INDEX_OPTIONS}"),
+        _ => OPTIONS_AS_TEXT,
+    };
+    rocksdb::Options::default().get_options_from_string(text)
 }
 
 fn family_options(family: Family, cache: &Cache) -> rocksdb::Options {
@@ -137,18 +151,12 @@ fn family_options(family: Family, cache: &Cache) -> rocksdb::Options {
     }
 
     // Parsing cannot fail: the test `text_options_are_valid` checks the text.
-    let mut options = rocksdb::Options::default()
-        .get_options_from_string(OPTIONS_AS_TEXT)
-        .unwrap_or_default();
+    let mut options = parse_text_options(family).unwrap_or_default();
     if family == Family::Current {
         // Filter lookups first: most keys are not in the memtable, and searching it misses the CPU caches at every
         // step.
         options.set_memtable_whole_key_filtering(true);
         options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);
-    }
-
-    if family == Family::ChangeIndex {
-        options.set_max_bytes_for_level_base(CHANGE_INDEX_LEVEL_BYTES);
     }
 
     let merge_trigger = files_per_merge(family);
@@ -172,7 +180,8 @@ mod tests {
 
     #[test]
     fn text_options_are_valid() {
-        let options = rocksdb::Options::default().get_options_from_string(OPTIONS_AS_TEXT);
-        assert_eq!(options.err(), None);
+        for family in Family::ALL {
+            assert_eq!(parse_text_options(family).err(), None);
+        }
     }
 }

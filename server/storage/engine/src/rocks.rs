@@ -488,6 +488,7 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
+    use crate::options::files_per_merge;
 
     /// Creates the engines of one test, each in a new numbered folder below `root`.
     struct OnDisk {
@@ -675,6 +676,33 @@ mod tests {
             );
             std::thread::sleep(Duration::from_millis(5));
         }
+    }
+
+    /// Each flush has new rows of two kinds, so its file spans the old rows of the second kind.
+    #[test]
+    fn merges_do_not_rewrite_old_chunks_of_the_index() {
+        let mut factory = on_disk();
+        let engine = factory.open();
+        let mut first_files = Vec::new();
+        for merge in 0..3_u8 {
+            for flush in 0..files_per_merge(Family::ChangeIndex) as u8 {
+                let mut batch = WriteBatch::default();
+                for kind in [0, 2] {
+                    batch.put(Family::ChangeIndex, [kind, merge, flush], "row");
+                }
+                engine.write(batch).unwrap();
+                engine.flush_all(true).unwrap();
+            }
+            engine.db().wait_for_compact(&Default::default()).unwrap();
+            let mut files = engine.db().live_files().unwrap();
+            files.retain(|file| file.start_key.as_deref() == Some(&[0, 0, 0]));
+            assert!(files[0].level > 0, "{files:?}");
+            first_files.push(files.remove(0).name);
+        }
+        assert!(
+            first_files.iter().all(|name| *name == first_files[0]),
+            "{first_files:?}"
+        );
     }
 
     #[test]

@@ -246,7 +246,9 @@ pub(crate) fn read(node: &Node, request: &Request) -> Outcome {
         } => view
             .range(&wire::to_range(keys, *limit, *revision, *count_only))
             .map(wire::from_range),
-        Request::Txn(txn) => view.txn(&wire::to_txn(txn), usize::MAX).map(wire::from_txn),
+        Request::Txn(txn) => view
+            .txn(&wire::to_txn(txn), mvcc::ReadBudget::default())
+            .map(wire::from_txn),
         other => unreachable!("{other:?} is no read"),
     };
     match result {

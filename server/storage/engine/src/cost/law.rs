@@ -26,18 +26,21 @@ const MAX_CHUNK_CHANGES: usize = 360;
 const MIN_CHUNK_CHANGES: usize = 200;
 /// A read may load a chunk more than it needs at each end of its search.
 const MAX_CHUNK_BYTES: usize = MAX_CHUNK_CHANGES * INDEXED_CHANGE_BYTES;
-/// What a scan of family `hist`, each key in it, and a summary of the index cost, in bytes of the index. A read of the
+/// What a scan of family `hist`, each key in it, and reaching a chunk cost, in bytes of the index. A read of the
 /// past may use both ways, and pays on each only about as much as the other would cost.
 const HISTORY_SCAN_BYTES: usize = 128 << 10;
 const HISTORY_KEY_BYTES: usize = 2048;
-const SUMMARY_BYTES: usize = 512;
+const CHUNK_BYTES: usize = 768;
 
-/// A range fetches up to this many versions at once, and steps over a few rows of family `key` to reach each.
+/// A range fetches up to this many versions and bytes at once, and steps over a few rows of family `key` to reach each.
 const VERSIONS_PER_FETCH: usize = 512;
+const BYTES_PER_FETCH: usize = 512 << 10;
 const STEPS_PER_VERSION: usize = 6;
 
-/// Any request may hold this much: a list reserves up to 4 MiB by the size of its first rows.
-const BASE_HELD_BYTES: usize = (4 << 20) + (256 << 10);
+/// Any request may hold this much.
+const BASE_HELD_BYTES: usize = 256 << 10;
+/// A list reserves its response by the size of this many rows.
+const SAMPLE_ROWS: usize = 16;
 /// A value is held as it was read and in the response, whose buffer doubles when it grows.
 const COPIES_PER_VALUE: usize = 3;
 /// The memory of a visited row while it is sorted: its bytes, and its decoded fields in a buffer that doubles.
@@ -62,6 +65,8 @@ pub struct Allowance {
     pub value_bytes: usize,
     /// Bytes that it may look through, but not hold.
     pub passed_bytes: usize,
+    /// Bytes that it may allocate for a response that turns out shorter.
+    pub reserved_bytes: usize,
 }
 
 /// The limit for a request. That for short rows grows with the entries that the request was `measured` to visit.
@@ -74,6 +79,7 @@ pub fn limit(measured: Cost, allowance: Allowance) -> Cost {
             + allowance.passed_bytes
             + (BASE_ROW_ALLOWANCE + 2 * measured.entries) * SHORT_ROW_BYTES,
         held_bytes: BASE_HELD_BYTES
+            + allowance.reserved_bytes
             + COPIES_PER_VALUE * value_bytes
             + measured.entries * HELD_BYTES_PER_ENTRY,
     }
@@ -101,9 +107,12 @@ impl KeyChanges {
         &self.changes[..count]
     }
 
+    fn value_bytes_at(&self, revision: i64) -> Option<usize> {
+        self.up_to(revision).last()?.value_bytes
+    }
+
     fn exists_at(&self, revision: i64) -> bool {
-        let last_change = self.up_to(revision).last();
-        last_change.is_some_and(|change| change.value_bytes.is_some())
+        self.value_bytes_at(revision).is_some()
     }
 
     fn exists_now(&self) -> bool {
@@ -165,8 +174,8 @@ impl Model {
         let changes = (self.revision - revision).max(0) as usize + MAX_CHUNK_CHANGES;
         Allowance {
             entries: changes.div_ceil(MIN_CHUNK_CHANGES),
-            value_bytes: 0,
             passed_bytes: changes * INDEXED_CHANGE_BYTES,
+            ..Allowance::default()
         }
     }
 
@@ -208,24 +217,31 @@ impl Model {
 
         // Between two versions that lie close together in family `key` it may step, past one long value in each fetch.
         let is_fetched = |key: &KeyChanges| {
-            let last = key.up_to(request.revision).last();
-            let value_bytes = last.and_then(|change| change.value_bytes);
-            value_bytes.is_some_and(|bytes| {
+            key.value_bytes_at(request.revision).is_some_and(|bytes| {
                 bytes > SHORT_ROW_BYTES || key.count_after(request.revision) > 0
             })
         };
         let fetched = walked.iter().filter(|key| is_fetched(key)).count();
         entries += fetched * STEPS_PER_VERSION;
-        let mut passed_bytes = fetched.div_ceil(VERSIONS_PER_FETCH) * LONG_VALUE_BYTES.end();
+        let fetches = fetched.div_ceil(VERSIONS_PER_FETCH) + value_bytes / BYTES_PER_FETCH;
+        let mut passed_bytes = fetches * LONG_VALUE_BYTES.end();
+
+        // It reserves a quarter more than its first rows suggest, for as many keys as the buckets of its range have.
+        let live_keys = self.range(request).filter(|key| key.exists_now()).count();
+        let max_keys = (live_keys + 2 * BUCKET_KEYS).max(self.count(request) as usize);
+        let sample = walked
+            .iter()
+            .filter_map(|key| key.value_bytes_at(request.revision));
+        let row_bytes = sample.take(SAMPLE_ROWS).sum::<usize>() / SAMPLE_ROWS + SHORT_ROW_BYTES;
+        let reserved_bytes = row_bytes * max_keys.min(wanted_keys) * 5 / 4;
 
         if request.revision < self.revision {
-            // Page and count each pass over the summaries, also in attempts that they give up, and over the chunks.
+            // Page and count may each pass over the chunks.
             let pass = self.index_pass(request.revision);
-            entries += 4 * pass.entries;
+            entries += 2 * pass.entries;
             let counted = self.creations_and_deletions.iter().rev();
             let counted = counted.take_while(|revision| **revision > request.revision);
             let counted_bytes = (counted.count() + MAX_CHUNK_CHANGES) * INDEXED_CHANGE_BYTES;
-            let live_keys = self.range(request).filter(|key| key.exists_now()).count();
             let whole_range: Vec<_> = self.range(request).collect();
 
             // The page reads the history of its own keys, and the count that of the whole range.
@@ -239,7 +255,7 @@ impl Model {
                 let max_bytes = history_bytes(history_keys.max(live_keys + 2 * BUCKET_KEYS));
                 passed_bytes += chunk_bytes.min(2 * max_bytes) + 2 * MAX_CHUNK_BYTES;
 
-                let index_bytes = pass.entries * SUMMARY_BYTES + chunk_bytes;
+                let index_bytes = pass.entries * CHUNK_BYTES + chunk_bytes;
                 if index_bytes > history_bytes(live_keys) {
                     let mut found = 0;
                     let scanned = keys.into_iter().take_while(|key| {
@@ -255,6 +271,7 @@ impl Model {
             entries,
             value_bytes,
             passed_bytes,
+            reserved_bytes,
         }
     }
 
