@@ -204,22 +204,8 @@ impl Request {
                 keys_only: true,
                 ..page(PAGE_KEYS)
             },
-            Self::PageInTransaction => {
-                let read = txn_of([request_op::Request::RequestRange(page(PAGE_KEYS))]);
-                let responses = kv.txn(read).await.unwrap().into_inner().responses;
-                let Some(Response::ResponseRange(range)) = &responses[0].response else {
-                    panic!("a range got {responses:?}");
-                };
-                return Some(Answer::Length(range.kvs.len()));
-            }
-            Self::Stream => {
-                let mut chunks = kv.range_stream(page(LIST_KEYS)).await.unwrap().into_inner();
-                let mut keys = 0;
-                while let Some(chunk) = chunks.message().await.unwrap() {
-                    keys += chunk.range_response.unwrap().kvs.len();
-                }
-                return Some(Answer::Length(keys));
-            }
+            Self::PageInTransaction => return Some(Answer::Length(read_in_txn(kv).await)),
+            Self::Stream => return Some(Answer::Length(read_stream(kv).await)),
             Self::FirstPastPage => {
                 let first_page = RangeRequest {
                     revision: rand::random_range(revisions.past..revisions.last),
@@ -267,17 +253,7 @@ impl Request {
                 kv.txn(update_object_txn()).await.unwrap();
                 return None;
             }
-            Self::Batch => {
-                let prefix = format!("batch/{:x}/", rand::random::<u64>());
-                kv.txn(create_keys_txn(&prefix, 0)).await.unwrap();
-                let delete = DeleteRangeRequest {
-                    range_end: range_end(prefix.as_bytes()).into(),
-                    key: prefix.into(),
-                    prev_kv: true,
-                };
-                let deleted = kv.delete_range(delete).await.unwrap().into_inner();
-                return Some(Answer::Length(deleted.prev_kvs.len()));
-            }
+            Self::Batch => return Some(Answer::Length(create_and_delete(kv).await)),
             Self::Session => return Some(Answer::Length(use_lease(channel).await)),
             Self::Lock => {
                 lock_and_unlock(channel).await;
@@ -336,6 +312,39 @@ fn create_keys_txn(prefix: &str, lease: i64) -> TxnRequest {
             ..put(prefix, key, VALUE_BYTES)
         })
     }))
+}
+
+/// Returns the number of keys in the page.
+async fn read_in_txn(mut kv: KvClient<Channel>) -> usize {
+    let read = txn_of([request_op::Request::RequestRange(page(PAGE_KEYS))]);
+    let responses = kv.txn(read).await.unwrap().into_inner().responses;
+    let Some(Response::ResponseRange(range)) = &responses[0].response else {
+        panic!("a range got {responses:?}");
+    };
+    range.kvs.len()
+}
+
+/// Returns the number of keys in all chunks.
+async fn read_stream(mut kv: KvClient<Channel>) -> usize {
+    let mut chunks = kv.range_stream(page(LIST_KEYS)).await.unwrap().into_inner();
+    let mut keys = 0;
+    while let Some(chunk) = chunks.message().await.unwrap() {
+        keys += chunk.range_response.unwrap().kvs.len();
+    }
+    keys
+}
+
+/// Returns the number of deleted keys.
+async fn create_and_delete(mut kv: KvClient<Channel>) -> usize {
+    let prefix = format!("batch/{:x}/", rand::random::<u64>());
+    kv.txn(create_keys_txn(&prefix, 0)).await.unwrap();
+    let delete = DeleteRangeRequest {
+        range_end: range_end(prefix.as_bytes()).into(),
+        key: prefix.into(),
+        prev_kv: true,
+    };
+    let deleted = kv.delete_range(delete).await.unwrap().into_inner();
+    deleted.prev_kvs.len()
 }
 
 /// Grants a lease, creates keys with it, and revokes it. Returns the number of keys that it had.
