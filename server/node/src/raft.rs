@@ -43,6 +43,9 @@ pub(crate) use self::{
 /// Maximum number of entries that the raft thread applies itself. The apply thread takes larger batches, while the raft
 /// thread writes the next ones.
 const MAX_ENTRIES_APPLIED_INLINE: usize = 4;
+/// Maximum number of entries that the raft thread writes to the WAL itself. A larger batch is worth waking the log
+/// thread: during its sync, the raft thread sends out the previous batch and prepares the next.
+const MAX_ENTRIES_WRITTEN_INLINE: usize = 32;
 /// A heartbeat is late after more than this many ticks, as in etcd.
 const LATE_TICKS: u32 = 2;
 /// A leader transfers leadership when its apply thread has been stalled for this many election timeouts.
@@ -585,11 +588,12 @@ impl Raft {
         }
     }
 
-    /// Writes to the WAL. A cluster of one does that in the raft thread. All else goes to the log thread.
+    /// Writes to the WAL. A cluster of one writes small batches in the raft thread. All else goes to the log thread.
     fn append(&mut self, append: Append) {
         // No message waits for this write, and no earlier write is in progress.
         let is_independent = append.then_send.is_empty() && self.pending.appends.is_empty();
-        if is_independent && self.pending.may_block && self.is_only_member() {
+        let is_small = append.entries.len() <= MAX_ENTRIES_WRITTEN_INLINE;
+        if is_independent && is_small && self.pending.may_block && self.is_only_member() {
             let number = append.number;
             match log::write(&self.wal, &self.shared, &append) {
                 Ok(()) => self.record_persisted(number),

@@ -125,7 +125,7 @@ pub(crate) fn run(raft: Raft, inputs: &Receiver<RaftInput>) {
                     last_tick = Instant::now();
                     raft.tick(tick);
                     // A cluster of one never counts as lightly loaded, so its rounds stay in the raft thread. Only that
-                    // thread may write the log and apply small batches itself, which saves two wake-ups instead of one.
+                    // thread may write and apply small batches itself, which saves two wake-ups instead of one.
                     let was_busy = std::mem::take(&mut raft.pending.was_busy);
                     let is_load_light = !was_busy && !raft.is_only_member();
                     queue.is_load_light.store(is_load_light, Ordering::Relaxed);
