@@ -6,6 +6,7 @@ pub(crate) mod etcd_suite;
 pub(crate) mod etcdctl;
 pub(crate) mod hash;
 pub(crate) mod http2;
+pub(crate) mod large_lists;
 pub(crate) mod limits;
 pub(crate) mod locks;
 pub(crate) mod protos;

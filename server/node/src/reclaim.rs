@@ -1,5 +1,5 @@
-//! Returns memory to the system after a burst of work. The allocators keep freed pages until they are used again, and
-//! the engine keeps its memtables until they are full.
+//! Returns memory to the system after a burst of work. glibc's allocator keeps freed pages until they are used again,
+//! and the engine keeps its memtables until they are full.
 
 use std::{sync::Arc, time::Duration};
 

@@ -9,6 +9,7 @@
 use std::{
     alloc::{GlobalAlloc, Layout},
     cell::Cell,
+    ffi::CStr,
     ptr,
     sync::{
         Arc, Mutex, PoisonError,
@@ -208,23 +209,49 @@ pub fn limit_arenas() {
     }
 }
 
+/// Makes jemalloc keep freed pages for two seconds, and return them on a thread of its own. Call it before threads are
+/// started.
+///
+/// Without that thread it returns a block of 8 MiB at once. Each large response then faults all its pages in again,
+/// which is a third of its cost.
+pub fn retain_large_blocks() {
+    const RETENTION_MILLIS: isize = 2000;
+    set_page_retention(RETENTION_MILLIS);
+    // SAFETY: these settings are a size_t and a bool.
+    #[allow(unsafe_code)]
+    unsafe {
+        configure(c"max_background_threads", 1_usize);
+        configure(c"background_thread", true);
+    }
+}
+
+/// Sets how long jemalloc's first arena keeps freed pages, and those that are created later.
+#[allow(unsafe_code)]
+fn set_page_retention(millis: isize) {
+    for name in [c"arena.0.dirty_decay_ms", c"arenas.dirty_decay_ms"] {
+        // SAFETY: both settings are an ssize_t.
+        unsafe { configure(name, millis) };
+    }
+}
+
+/// Changes a setting of jemalloc. A failure leaves the default.
+///
+/// # Safety
+/// The setting must have the type `T`.
+#[allow(unsafe_code)]
+unsafe fn configure<T>(name: &CStr, mut value: T) {
+    let (null, value) = (ptr::null_mut(), (&raw mut value).cast());
+    // SAFETY: the value is only read during the call.
+    unsafe {
+        tikv_jemalloc_sys::mallctl(name.as_ptr(), null, ptr::null_mut(), value, size_of::<T>())
+    };
+}
+
 /// Makes the allocators return freed pages to the system at once instead of within ten seconds, at the cost of page
-/// faults. Call it before threads are started: it configures jemalloc's first arena, and those that are created later.
+/// faults. Call it before threads are started.
 #[allow(unsafe_code)]
 pub fn disable_page_retention() {
-    for name in [c"arena.0.dirty_decay_ms", c"arenas.dirty_decay_ms"] {
-        let mut decay_millis: isize = 0;
-        // SAFETY: both settings are an ssize_t, which is only read during the call. A failure leaves the default.
-        unsafe {
-            tikv_jemalloc_sys::mallctl(
-                name.as_ptr(),
-                ptr::null_mut(),
-                ptr::null_mut(),
-                (&raw mut decay_millis).cast(),
-                size_of::<isize>(),
-            );
-        }
-    }
+    set_page_retention(0);
     // RocksDB allocates with glibc, which raises its mmap threshold after the first large block is freed. Memtables
     // then come from the arenas, which keep their pages after they are freed. A fixed threshold prevents that.
     #[cfg(target_env = "gnu")]
@@ -235,8 +262,7 @@ pub fn disable_page_retention() {
     }
 }
 
-/// Returns the free pages of jemalloc and glibc to the system. In an idle process neither does that by itself, and
-/// glibc only ever trims the end of an arena.
+/// Returns the free pages of jemalloc and glibc to the system. By itself, glibc only ever trims the end of an arena.
 #[allow(unsafe_code)]
 pub fn release_free_pages() {
     // The arena index 4096 is jemalloc's MALLCTL_ARENAS_ALL.
