@@ -175,7 +175,7 @@ impl NodeBackend {
         let budget = &self.shared().budget;
         let mut memory_permit = budget.begin_read().await;
         loop {
-            // A read that looks large gives up early. That is a guess, so it must not make a small read wait for memory.
+            // A read that looks large gives up early, unless large ones wait for memory: the guess may be wrong.
             let read_budget =
                 if !memory_permit.is_large() && budget.admits_response(LARGE_RESPONSE_BYTES) {
                     ReadBudget::tentative(memory_permit.max_bytes())

@@ -11,7 +11,7 @@ use crate::revision::Revision;
 
 /// The summaries in a group. Views share the groups, so adding a summary copies the last one.
 const GROUP_LENGTH: usize = if cfg!(test) { 3 } else { 256 };
-/// Maximum number of groups: nine million changes of keys of 20 bytes, in 4 MiB, or 16 MiB if all create keys.
+/// Maximum number of groups: nine million changes of keys of 20 bytes, in about 5 MiB, or 16 if all create keys.
 const MAX_GROUPS: usize = if cfg!(test) { 20 } else { 128 };
 /// A prefix has at most this length.
 const MAX_PREFIX_BYTES: usize = 64;
