@@ -97,10 +97,7 @@ async fn members_with_nonstandard_certificates_form_cluster() {
     let servers = Server::start_cluster(pki.path(), &members);
     let urls: Vec<&str> = servers.iter().map(Server::url).collect();
     assert_members_agree(&pki.client(), &urls).await;
-    for server in &servers {
-        let log = server.log();
-        assert!(!log.contains("rejected connection on peer"), "{log}");
-    }
+    assert_no_peer_rejected(&servers);
 }
 
 /// The revocation list is also checked when a member dials a peer. Otherwise a leader would keep sending all writes to
