@@ -151,9 +151,12 @@ async fn site_that_died_under_load_never_serves_again() {
     east.servers.iter_mut().for_each(Server::relaunch);
     east.wait_for_all(|status| {
         assert!(status["role"] != "primary", "{status}");
-        status["role"] == "superseded"
+        status["role"] == "superseded" || status["role"] == "standby"
     });
-    east.run_ok("standby rejoin --discard");
+    // A member that has lost no write restarts as a standby by itself, and misses a command meanwhile.
+    super::wait_until("the command to reach all members", || {
+        east.run("standby rejoin --discard").code == 0
+    });
     east.wait_until_following(&west, "journal");
     east.run_ok("standby switchover");
     assert_eq!(east.run_ok("get new"), "new\nyes\n");

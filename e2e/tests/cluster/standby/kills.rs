@@ -15,6 +15,8 @@ pub const FAILPOINTS: &[&str] = &[
     "siteAfterState=panic",
     "siteAfterLog=panic",
 ];
+/// Lets the last entries be applied between a promotion's first flush and its look at what is left.
+pub const PAUSE_AFTER_FLUSH: &str = r#"standbyAfterFlush=sleep("1s")"#;
 
 /// Restarts the members that a failpoint has killed, and returns their number.
 fn restart_the_dead(site: &mut Site, failpoint: &str) -> usize {
@@ -214,4 +216,30 @@ fn promotion_and_cancellation_at_once_never_both_succeed() {
         cancelled.code != 0 || promoted.code != 0,
         "{cancelled:?} {promoted:?}"
     );
+}
+
+/// The restart for the new role keeps only what was flushed.
+#[test]
+fn entries_that_are_applied_during_the_flush_survive_a_promotion() {
+    // Enough for several batches, of which the flush can include only the first.
+    const VALUES: usize = 30;
+    const VALUE_BYTES: usize = 100_000;
+    let folder = tempfile::tempdir().unwrap();
+    let [mut east, mut west] = ["east", "west"].map(|name| Site::new(folder.path(), name, 1));
+    east.start_primary(&[]);
+    let flags = [
+        east.remote_flag(),
+        "--cairn-standby".to_owned(),
+        "--cairn-standby-delay=1h".to_owned(),
+    ];
+    west.launch_with(&flags, |member| member.with_failpoints(PAUSE_AFTER_FLUSH));
+    let status = west.wait_for_all(|status| status["feed"] == "journal" && status["revision"] == 1);
+    for number in 0..VALUES {
+        east.run_ok(&format!("put {number} {}", "v".repeat(VALUE_BYTES)));
+    }
+    east.run_ok("put last yes");
+
+    let old_id = status["clusterId"].as_str().unwrap();
+    west.run_ok(&format!("standby promote --abandon={old_id}"));
+    assert_eq!(read(&west, "last"), "yes");
 }

@@ -53,11 +53,17 @@ impl Standby {
     /// Returns when all entries of the log are applied that can be, and the engine is durable. The delay must be off.
     pub(crate) async fn finish_replay(&self) {
         // A base that is being imported may let the log continue.
+        let applied_before = self.applied();
         self.host.flush().await;
-        if self.has_unapplied_entries() {
-            while self.has_unapplied_entries() {
-                sleep(Duration::from_millis(5)).await;
-            }
+        if let Some(pause) = failpoint::STANDBY_AFTER_FLUSH.pause() {
+            sleep(pause).await;
+        }
+
+        while self.has_unapplied_entries() {
+            sleep(Duration::from_millis(5)).await;
+        }
+        // Entries may also have been applied while this task waited for the first flush, which lacks them.
+        if self.applied() != applied_before {
             self.host.flush().await;
         }
     }

@@ -185,6 +185,8 @@ points! {
 
     /// A standby has begun its log for a new base, and not loaded that.
     STANDBY_BEFORE_BASE = "standbyBeforeBase";
+    /// A member of a standby has flushed its engine for a promotion, and may still apply entries.
+    STANDBY_AFTER_FLUSH = "standbyAfterFlush";
     /// A promotion has fenced the primary, and no member of the standby has stopped following.
     SITE_AFTER_FENCE = "siteAfterFence";
     /// A promotion has claimed the succession, and no member knows that.
