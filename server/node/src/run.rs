@@ -47,7 +47,6 @@ pub fn start(mut config: Config) -> ExitCode {
 fn run_in_runtime(config: &mut Config) -> anyhow::Result<StopReason> {
     // Mask the signals before any thread exists, so that all threads inherit the mask.
     ShutdownSignals::block()?;
-    allocator::retain_large_blocks();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
