@@ -17,7 +17,7 @@
 //! - `snapshots.rs` sends and receives snapshots, and `truncate.rs` truncates the WAL.
 //! - `corruption.rs` compares hashes between members, and `disk.rs` handles low disk space.
 //! - `sweeper.rs` finds the rows that a compaction deletes, and `hasher.rs` computes each compaction's hash.
-//! - `pace.rs` slows background work, and `reclaim.rs` frees memory.
+//! - `pace.rs` slows background work, and `reclaim.rs` frees memory and old rows.
 //! - `compactor.rs` is auto-compaction, and `downgrade.rs` is the cluster downgrade.
 
 mod addresses;

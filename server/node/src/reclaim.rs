@@ -1,9 +1,10 @@
-//! Returns memory to the system after a burst of work. glibc's allocator keeps freed pages until they are used again,
-//! and the engine keeps its memtables until they are full.
+//! Looks after the engine and the allocator every few seconds. It returns memory to the system after a burst of work,
+//! because the engine keeps its memtables until they are full. And it has old rows merged away that slow scans down.
 
 use std::{sync::Arc, time::Duration};
 
-use mvcc::Engine;
+use engine::RocksEngine;
+use mvcc::{Engine, EngineError};
 use process::allocator;
 use proto::etcdserverpb::AlarmType;
 use tokio::time::sleep;
@@ -25,13 +26,13 @@ pub(super) async fn run(shared: Arc<Shared>) {
     let mut cpu_seconds = 0.0;
     loop {
         sleep(INTERVAL).await;
+        use_engine(&shared, RocksEngine::merge_if_scans_are_slow).await;
+
         let previous_cpu_seconds = std::mem::replace(&mut cpu_seconds, metrics::cpu_seconds());
         if !bursts.record_and_detect_end(cpu_seconds - previous_cpu_seconds) {
             continue;
         }
-        let task_shared = Arc::clone(&shared);
-        // The engine may wait for its disk, so use a blocking thread. Such a task fails only at shutdown.
-        let _ = tokio::task::spawn_blocking(move || flush_memtables(&task_shared)).await;
+        use_engine(&shared, flush_memtables).await;
         // The flush runs in the background. Give it time to free the memtables.
         sleep(INTERVAL).await;
         let _ = tokio::task::spawn_blocking(allocator::release_free_pages).await;
@@ -40,17 +41,25 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
-fn flush_memtables(shared: &Shared) {
+/// Runs a job that may make the engine write files.
+async fn use_engine(shared: &Shared, job: fn(&RocksEngine) -> Result<(), EngineError>) {
+    // On a nearly full disk, that could be the write that fails.
+    if shared.published.load().alarms.is_raised(AlarmType::Nospace) {
+        return;
+    }
     let engine = shared.engine.load_full();
-    // On a nearly full disk, the flush could be the write that fails.
-    let has_space = !shared.published.load().alarms.is_raised(AlarmType::Nospace);
-    let wait = false;
-    if has_space
-        && engine.unflushed_bytes() >= MIN_FLUSH_BYTES
-        && let Err(error) = engine.flush_all(wait)
-    {
+    // The engine may wait for its disk, so use a blocking thread. Such a task fails only at shutdown.
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || job(&engine)).await {
         shared.fail_node(error);
     }
+}
+
+fn flush_memtables(engine: &RocksEngine) -> Result<(), EngineError> {
+    if engine.unflushed_bytes() < MIN_FLUSH_BYTES {
+        return Ok(());
+    }
+    let wait = false;
+    engine.flush_all(wait)
 }
 
 /// Recognizes the end of a burst of CPU use. A server with a steady load has none, and keeps its memory.

@@ -11,7 +11,11 @@ mod law;
 mod memory;
 mod shapes;
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{
+    path::Path,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use mvcc::{Engine, Family, Read, ReadBudget, Revision, Selection, Store, View, WriteBatch};
 use proto::etcdserverpb::{
@@ -24,7 +28,7 @@ use rand::{
     rngs::StdRng,
     seq::{IndexedRandom, SliceRandom},
 };
-use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
+use rocksdb::{PerfContext, PerfMetric};
 
 use self::{
     law::{Allowance, Cost, Model},
@@ -53,7 +57,6 @@ struct Run {
 
 #[test]
 fn requests_cost_what_they_return() {
-    set_perf_stats(PerfStatsLevel::EnableCount);
     let first_seed = std::env::var("CAIRN_SEED").map_or(1, |seed| seed.parse().unwrap());
     for seed in first_seed..first_seed + SEED_COUNT {
         let folder = tempfile::tempdir().unwrap();
@@ -76,7 +79,6 @@ fn requests_cost_what_they_return() {
 fn merge_frees_scans_from_scattered_tombstones() {
     const KEYS: usize = 20_000;
     const KEPT_ONE_IN: usize = 10;
-    set_perf_stats(PerfStatsLevel::EnableCount);
     let folder = tempfile::tempdir().unwrap();
     let mut run = Run::new(folder.path(), 1);
     let key = |number| format!("a/{number:07}");
@@ -104,13 +106,52 @@ fn merge_frees_scans_from_scattered_tombstones() {
     assert!(is_merged, "{} entries", visited_entries());
 }
 
+/// Each key has a row in each of three files, which is one too few for RocksDB's own merge.
+#[test]
+fn repeated_scans_get_old_rows_merged_away() {
+    const KEYS: usize = 5000;
+    const FILES: usize = 3;
+    let folder = tempfile::tempdir().unwrap();
+    let mut run = Run::new(folder.path(), 1);
+    let put = |number| Write::put(format!("a/{number:07}"), 0);
+    for _ in 0..FILES {
+        run.write((0..KEYS).map(put).collect());
+        run.store.engine().flush_all(true).unwrap();
+    }
+    let view = run.drained_view();
+    let engine = run.store.engine();
+    let all_keys = RangeRequest {
+        key: "a/".into(),
+        range_end: "a0".into(),
+        ..RangeRequest::default()
+    };
+    let visited_entries = || measure(|| view.range(&all_keys).unwrap()).1.entries;
+    let passed_rows = || engine.database().passed_rows.load(Relaxed) as usize;
+
+    // One scan does not pay for a merge, which would reset the estimate.
+    assert_eq!(visited_entries(), FILES * KEYS);
+    engine.merge_if_scans_are_slow().unwrap();
+    assert!(passed_rows().abs_diff((FILES - 1) * KEYS) < KEYS / 10);
+
+    let is_merged = (0..6000).any(|_| {
+        engine.merge_if_scans_are_slow().unwrap();
+        std::thread::sleep(Duration::from_millis(10));
+        visited_entries() == KEYS
+    });
+    assert!(is_merged, "{} entries", visited_entries());
+
+    // Scans of merged rows lead to no further merge.
+    let before = passed_rows();
+    visited_entries();
+    assert_eq!(passed_rows(), before);
+}
+
 /// Like a list of Kubernetes' leases: each key was renewed often since the revision, and the member has restarted.
 #[test]
 fn first_page_of_an_old_list_reads_only_the_first_renewals() {
     const KEYS: usize = 5000;
     const RENEWALS: usize = 20;
     const PAGE_KEYS: usize = 10;
-    set_perf_stats(PerfStatsLevel::EnableCount);
     let folder = tempfile::tempdir().unwrap();
     let mut run = Run::new(folder.path(), 1);
     let key = |number| format!("a/{number:07}");
@@ -140,7 +181,6 @@ fn first_page_of_an_old_list_reads_only_the_first_renewals() {
 fn old_list_of_a_quiet_prefix_costs_nothing_for_changes_elsewhere() {
     const KEYS: usize = 2000;
     const OTHER_CHANGES: usize = 100_000;
-    set_perf_stats(PerfStatsLevel::EnableCount);
     // A restart keeps only one prefix for each chunk of the index.
     for (other_prefixes, restarts) in [(["a", "c"], false), (["c/a", "c/b"], true)] {
         let folder = tempfile::tempdir().unwrap();
@@ -175,7 +215,6 @@ fn page_of_long_values_is_read_and_held_once() {
     const KEYS: usize = 500;
     const VALUE_BYTES: usize = 12_000;
     const SMALL_BUDGET: usize = 4 << 20;
-    set_perf_stats(PerfStatsLevel::EnableCount);
     let folder = tempfile::tempdir().unwrap();
     let mut run = Run::new(folder.path(), 1);
     let put = |number| Write::put(format!("a/{number:07}"), VALUE_BYTES);
@@ -218,7 +257,6 @@ fn page_of_long_values_is_read_and_held_once() {
 fn old_list_does_not_visit_the_keys_that_came_and_went() {
     const HOLDERS: usize = 40_000;
     const KEYS: usize = 200;
-    set_perf_stats(PerfStatsLevel::EnableCount);
     let folder = tempfile::tempdir().unwrap();
     let mut run = Run::new(folder.path(), 1);
     let put = |number: usize| Write::put(format!("a/{number:07}"), 0);
@@ -256,7 +294,6 @@ fn old_list_does_not_visit_the_keys_that_came_and_went() {
 fn old_page_does_not_read_the_values_between_its_versions() {
     const KEYS: usize = 100;
     const LARGE_BYTES: usize = 100_000;
-    set_perf_stats(PerfStatsLevel::EnableCount);
     let folder = tempfile::tempdir().unwrap();
     let mut run = Run::new(folder.path(), 1);
     let put = |number| Write::put(format!("a/{number:07}"), 0);
@@ -284,7 +321,6 @@ fn later_pages_of_an_old_list_read_only_their_own_history() {
     const PAGE_KEYS: usize = 100;
     // Each key has a row of family `cur` and two of family `hist`. A page reads them for its list and for its count.
     const MAX_ENTRIES: usize = 6 * PAGE_KEYS + 4 * law::BUCKET_KEYS;
-    set_perf_stats(PerfStatsLevel::EnableCount);
     let folder = tempfile::tempdir().unwrap();
     let mut run = Run::new(folder.path(), 1);
     let key = |number| format!("a/{number:07}");
@@ -330,7 +366,6 @@ fn later_pages_of_an_old_list_read_only_their_own_history() {
 fn counters_include_scans_and_lookups() {
     const KEYS: usize = 100;
     const VALUE_BYTES: usize = 10_000;
-    set_perf_stats(PerfStatsLevel::EnableCount);
     let folder = tempfile::tempdir().unwrap();
     let mut run = Run::new(folder.path(), 1);
     let put = |number| Write::put(format!("a/{number:07}"), VALUE_BYTES);

@@ -1,9 +1,9 @@
 //! Cursors over the rows of RocksDB.
 
-use std::ptr::NonNull;
+use std::{ptr::NonNull, sync::atomic::Ordering::Relaxed};
 
 use mvcc::{Cursor, EngineError, Family};
-use rocksdb::{DB, DBRawIterator, ReadOptions};
+use rocksdb::{DB, DBRawIterator, PerfContext, PerfMetric, ReadOptions};
 
 use crate::{
     gaps::{End, Lookup},
@@ -14,6 +14,8 @@ use crate::{
 /// A scan steps over this many tombstones and old versions before it looks for a known range without rows (a *gap*, see
 /// `gaps.rs`). Jumping over a gap costs about as much as these steps.
 pub(crate) const MAX_SKIPPED_ENTRIES: u64 = 64;
+/// One in this many steps of a scan of family `cur` counts the old rows that it passes.
+const STEPS_PER_SAMPLE: u64 = 61;
 
 /// The cursor of an empty range.
 pub(crate) struct NoRows;
@@ -144,6 +146,7 @@ pub(crate) struct GapCursor<'a> {
     upper: End,
     /// Whether a gap lies just before the current row. Then another one probably follows it, as between a lock's keys.
     follows_gap: bool,
+    steps: u64,
 }
 
 impl<'a> GapCursor<'a> {
@@ -169,6 +172,7 @@ impl<'a> GapCursor<'a> {
             position: lower.to_vec(),
             upper: upper.map_or(End::Unbounded, |upper| End::Before(upper.to_vec())),
             follows_gap: false,
+            steps: 0,
         };
         if cursor.skip_limited.hit_skip_limit {
             cursor.cross_gaps()?;
@@ -225,6 +229,23 @@ impl<'a> GapCursor<'a> {
         }
     }
 
+    /// Steps to the next row, and adds to the estimate of the old rows that scans pass.
+    #[cold]
+    fn sample_step(&mut self) -> Result<(), EngineError> {
+        // These are the counters of this thread. They include the row that a step leaves.
+        let counters = PerfContext::default();
+        let skipped = || {
+            counters.metric(PerfMetric::InternalKeySkippedCount)
+                + counters.metric(PerfMetric::InternalDeleteSkippedCount)
+        };
+        let before = skipped();
+        self.skip_limited.next()?;
+        let passed = skipped().saturating_sub(before + 1);
+        let estimate = &self.snapshot.database().passed_rows;
+        estimate.fetch_add(passed * STEPS_PER_SAMPLE, Relaxed);
+        Ok(())
+    }
+
     /// Moves `position` to the end of a gap. Returns whether that is still within the scan.
     fn advance_to(&mut self, end: End) -> bool {
         let is_within_scan = end < self.upper;
@@ -275,9 +296,13 @@ impl Cursor for GapCursor<'_> {
             }
         }
 
+        self.steps += 1;
+        let is_sampled = self.steps.is_multiple_of(STEPS_PER_SAMPLE);
         if has_crossed_run {
             // Return to the cursor with the skip limit, so that the next run is noticed too.
             self.skip_limited.seek(&self.position)?;
+        } else if is_sampled && self.skip_limited.family == Family::Current {
+            self.sample_step()?;
         } else {
             self.skip_limited.next()?;
         }

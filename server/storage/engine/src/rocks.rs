@@ -45,6 +45,10 @@ const DAMAGE_ADVICE: &str = "A file of this member's engine is damaged, so the m
 const LIVE_KEYS_PER_DELETION: u64 = 16;
 /// Fewer tombstones cost a scan less than a millisecond, which is not worth a flush.
 const MIN_MERGED_DELETIONS: u64 = 1000;
+/// Family `cur` is also merged when scans have passed this many old rows since, which takes a fifth of a second, and one
+/// more for each [`DISK_BYTES_PER_PASSED_ROW`]. So the merge costs less than the scans have already lost.
+const MIN_PASSED_ROWS: u64 = if cfg!(test) { 100_000 } else { 1_000_000 };
+const DISK_BYTES_PER_PASSED_ROW: u64 = 16;
 
 /// [`mvcc::Engine`] on RocksDB.
 ///
@@ -56,7 +60,7 @@ pub struct RocksEngine {
     /// Runs background flushes. RocksDB's own non-waiting flush is not used: it still waits for the previous flush, and
     /// fails with `TryAgain` while writes are stopped.
     flusher: Worker,
-    /// Merges the tombstones of deleted keys away.
+    /// Merges the tombstones and old rows of family `cur` away.
     merger: Worker,
     queue: Arc<Queue>,
     /// The total time spent writing batches, in nanoseconds.
@@ -67,6 +71,8 @@ pub struct RocksEngine {
 pub(crate) struct Database {
     pub db: DB,
     gaps: [Gaps; Family::ALL.len()],
+    /// An estimate of the replaced and deleted rows of family `cur` that scans have stepped over.
+    pub passed_rows: AtomicU64,
     location: Location,
 }
 
@@ -108,6 +114,7 @@ impl RocksEngine {
         let queue = Arc::new(Queue::new(Arc::new(Database {
             db,
             gaps: Default::default(),
+            passed_rows: AtomicU64::new(0),
             location,
         })));
         let to_drain = Arc::clone(&queue);
@@ -270,6 +277,21 @@ impl RocksEngine {
             return Ok(());
         }
         deleted_keys.store(0, Relaxed);
+        self.merger.request()
+    }
+
+    /// Starts a merge if scans have lost more time on old rows than it takes. A key that is often rewritten has a row in
+    /// each new file, and several in the memtable.
+    ///
+    /// # Errors
+    /// RocksDB accepts no more writes.
+    pub fn merge_if_scans_are_slow(&self) -> Result<(), EngineError> {
+        let passed_rows = &self.database().passed_rows;
+        let threshold = MIN_PASSED_ROWS + self.disk_bytes() / DISK_BYTES_PER_PASSED_ROW;
+        if passed_rows.load(Relaxed) < threshold {
+            return Ok(());
+        }
+        passed_rows.store(0, Relaxed);
         self.merger.request()
     }
 
