@@ -15,6 +15,9 @@ use crate::{KvBackend, caller::Caller, checks, gate, status, stream::RaftLeaderM
 
 /// Number of keys in the first chunk. Later chunks grow or shrink toward the maximum request size.
 const FIRST_CHUNK_KEYS: i64 = 10;
+/// A chunk has at most this many times the keys of the one before, because those may be misleadingly small. Slower
+/// growth costs CPU: each chunk is a read of its own, with a count.
+const MAX_GROWTH: i64 = 16;
 /// Chunks buffered for the connection.
 const BUFFERED_CHUNKS: usize = 1;
 /// Approximate bytes that a key takes in a chunk besides its data.
@@ -199,15 +202,10 @@ fn approximate_bytes(read_response: &RangeResponse) -> usize {
         .sum()
 }
 
-/// The key limit of the next chunk: doubled or halved if the last chunk was far from `target_bytes`.
+/// The key limit of the next chunk, by the size of the last one.
 fn next_limit(limit: i64, chunk_bytes: usize, target_bytes: usize) -> i64 {
-    if chunk_bytes < target_bytes / 2 {
-        limit.saturating_mul(2)
-    } else if chunk_bytes > target_bytes.saturating_mul(2) {
-        (limit / 2).max(1)
-    } else {
-        limit
-    }
+    let fitting_keys = (limit as usize).saturating_mul(target_bytes) / chunk_bytes.max(1);
+    (fitting_keys as i64).clamp(1, limit.saturating_mul(MAX_GROWTH))
 }
 
 #[cfg(test)]
@@ -215,14 +213,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn piece_limit_adapts_to_target_size() {
+    fn chunk_limit_adapts_to_target_size() {
         let target_bytes = 1000;
         // (keys in the last chunk, bytes in the last chunk, keys in the next chunk)
         for (limit, chunk_bytes, expected) in [
-            (10, 400, 20),
-            (10, 500, 10),
-            (10, 2000, 10),
-            (10, 2001, 5),
+            (10, 1, 160),
+            (10, 400, 25),
+            (10, 1000, 10),
+            (10, 2000, 5),
             (1, 5000, 1),
         ] {
             assert_eq!(next_limit(limit, chunk_bytes, target_bytes), expected);
