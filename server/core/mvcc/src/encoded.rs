@@ -6,7 +6,7 @@ use proto::{etcdserverpb::RangeRequest, framed};
 use crate::{
     engine::Read,
     error::Error,
-    fetch::{FETCH_BYTES, MAX_PENDING_VERSIONS, SAMPLE_ROWS},
+    fetch::SAMPLE_ROWS,
     key_value::around_value,
     reader::{KeyRange, Reader, Row, Sink, limit},
     revision::Revision,
@@ -16,7 +16,7 @@ use crate::{
 /// Maximum number of bytes that are reserved for rows that are not read yet.
 const MAX_RESERVE_BYTES: usize = 256 << 20;
 /// The keys of a range are counted to estimate its size if that may exceed this. Below, an upper bound will do.
-const MIN_COUNTED_BYTES: usize = 2 << 20;
+const MAX_UNCOUNTED_BYTES: usize = 2 << 20;
 
 /// Collects versions in their wire format.
 pub(crate) struct EncodedSink<'a, R> {
@@ -27,10 +27,8 @@ pub(crate) struct EncodedSink<'a, R> {
     key_count: Option<u64>,
     output: framed::KeyValuesBuilder,
     /// Versions that wait for a read from family `key`. Loaded versions wait behind an unread one, to keep the key
-    /// order.
+    /// order. Only one fetch waits, so that a response is not held twice.
     pending: Vec<PendingVersion>,
-    /// How many may wait. That follows their size, so that a response is not held twice.
-    max_pending: usize,
 }
 
 /// A version that cannot be added to the response yet.
@@ -50,7 +48,6 @@ impl<'a, R: Read> EncodedSink<'a, R> {
             key_count: None,
             output: framed::KeyValuesBuilder::default(),
             pending: Vec::new(),
-            max_pending: SAMPLE_ROWS,
         }
     }
 
@@ -84,7 +81,7 @@ impl<'a, R: Read> EncodedSink<'a, R> {
 
     fn defer(&mut self, version: PendingVersion) -> Result<(), Error> {
         self.pending.push(version);
-        if self.pending.len() >= self.max_pending {
+        if self.pending.len() >= self.reader.budget.rows_per_fetch() {
             self.fetch()?;
         }
         Ok(())
@@ -97,12 +94,7 @@ impl<'a, R: Read> EncodedSink<'a, R> {
             PendingVersion::Loaded(_) => None,
             PendingVersion::Unread(revision) => Some(*revision),
         });
-        let fetched = self.reader.versions(unread)?;
-        let fetched_bytes: usize = fetched.iter().map(Bytes::len).sum();
-        let fitting_rows = FETCH_BYTES * pending.len() / fetched_bytes.max(1);
-        self.max_pending = fitting_rows.min(MAX_PENDING_VERSIONS);
-
-        let mut fetched = fetched.into_iter();
+        let mut fetched = self.reader.versions(unread)?.into_iter();
         for version in pending {
             let encoded = match version {
                 PendingVersion::Loaded(encoded) => Some(encoded),
@@ -137,7 +129,7 @@ impl<'a, R: Read> EncodedSink<'a, R> {
         };
         let KeyRange { lower, upper, .. } = self.keys();
         let mut bytes = missing_bytes(self.reader.counts.count_at_most(lower, upper));
-        if bytes > MIN_COUNTED_BYTES {
+        if bytes > MAX_UNCOUNTED_BYTES {
             bytes = missing_bytes(self.count_keys()?);
         }
 

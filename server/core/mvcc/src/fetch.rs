@@ -12,14 +12,14 @@ use crate::{
     rows::MAX_INLINE_BYTES,
 };
 
-/// Maximum number of rows of family `key` that one `multi_get` fetches.
-const MAX_ROWS_PER_FETCH: usize = 256;
+/// Maximum number of rows in one `multi_get`. They are all in memory before the budget can refuse them.
+const MAX_ROWS_PER_LOOKUP: usize = 256;
 /// The rows that a read fetches at first. Their size tells how many to fetch next, and how long the response will be.
 pub(crate) const SAMPLE_ROWS: usize = 16;
 /// The approximate number of bytes that one fetch should have. They then stay in the CPU's cache until they are copied.
-pub(crate) const FETCH_BYTES: usize = 512 << 10;
-/// Maximum number of versions that a list gathers before it fetches them. That is a whole page of Kubernetes.
-pub(crate) const MAX_PENDING_VERSIONS: usize = 512;
+const FETCH_BYTES: usize = 512 << 10;
+/// Maximum number of rows in one fetch. That is a whole page of Kubernetes.
+const MAX_ROWS_PER_FETCH: usize = 512;
 /// Opening a cursor pays off from this many versions on.
 const MIN_SCANNED_VERSIONS: usize = if cfg!(test) { 3 } else { 32 };
 /// Versions are scanned if most of them are at most this many changes apart. Otherwise they are looked up.
@@ -73,17 +73,15 @@ impl ReadBudget {
         Ok(())
     }
 
-    /// Spends the bytes of fetched rows. Doubles the rows per fetch if that should stay within [`FETCH_BYTES`], and
-    /// halves them otherwise.
-    fn spend_and_adapt_fetch_size(&self, rows: &[Option<Bytes>]) -> Result<(), Error> {
-        let bytes = rows.iter().flatten().map(Bytes::len).sum();
-        let count = self.rows_per_fetch.get();
-        self.rows_per_fetch.set(if bytes < FETCH_BYTES / 2 {
-            (count * 2).min(MAX_ROWS_PER_FETCH)
-        } else {
-            (count / 2).max(1)
-        });
-        self.spend(bytes)
+    /// How many versions should be fetched next, by the size of the last ones.
+    pub(crate) fn rows_per_fetch(&self) -> usize {
+        self.rows_per_fetch.get()
+    }
+
+    fn adapt_fetch_size(&self, rows: usize, bytes: usize) {
+        let fitting_rows = FETCH_BYTES * rows / bytes.max(1);
+        self.rows_per_fetch
+            .set(fitting_rows.clamp(1, MAX_ROWS_PER_FETCH));
     }
 }
 
@@ -118,13 +116,15 @@ impl<R: Read> Reader<'_, R> {
 
     fn look_up_versions(&self, mut wanted: &[Wanted], versions: &mut [Bytes]) -> Result<(), Error> {
         while !wanted.is_empty() {
-            let (chunk, later) =
-                wanted.split_at(self.budget.rows_per_fetch.get().min(wanted.len()));
+            let count = self.budget.rows_per_fetch().min(MAX_ROWS_PER_LOOKUP);
+            let (chunk, later) = wanted.split_at(count.min(wanted.len()));
             wanted = later;
             let keys: Vec<_> = chunk.iter().map(|(at, _)| at.to_bytes()).collect();
             let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
             let rows = self.rows.multi_get(Family::Key, &keys)?;
-            self.budget.spend_and_adapt_fetch_size(&rows)?;
+            let bytes = rows.iter().flatten().map(Bytes::len).sum();
+            self.budget.spend(bytes)?;
+            self.budget.adapt_fetch_size(rows.len(), bytes);
             for (&(revision, position), row) in chunk.iter().zip(rows) {
                 versions[position] = row.ok_or_else(|| missing_row_error(revision))?;
             }
@@ -159,6 +159,8 @@ impl<R: Read> Reader<'_, R> {
             versions[position] = Bytes::copy_from_slice(cursor.value());
             previous = revision;
         }
+        let bytes = versions.iter().map(Bytes::len).sum();
+        self.budget.adapt_fetch_size(versions.len(), bytes);
         Ok(())
     }
 }

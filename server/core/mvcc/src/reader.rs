@@ -25,7 +25,7 @@ use crate::{
     encoded::EncodedSink,
     engine::{Cursor, Family, Read},
     error::Error,
-    fetch::{MAX_PENDING_VERSIONS, ReadBudget, SAMPLE_ROWS},
+    fetch::ReadBudget,
     key_value::leading_key,
     newest::VersionCache,
     past_counts::PastCounts,
@@ -386,14 +386,13 @@ impl<R: Read> Reader<'_, R> {
                 _ => None,
             })
             .collect();
-        let mut unread_count = incomplete.len();
-        let (sample, rest) = incomplete.split_at_mut(SAMPLE_ROWS.min(unread_count));
-        let batches = std::iter::once(sample).chain(rest.chunks_mut(MAX_PENDING_VERSIONS));
-        for batch in batches.filter(|batch| !batch.is_empty()) {
+        let mut unread = &mut incomplete[..];
+        while !unread.is_empty() {
+            let batch;
+            (batch, unread) = unread.split_at_mut(self.budget.rows_per_fetch().min(unread.len()));
             let rows = self.versions(batch.iter().map(|(revision, _)| *revision))?;
             let row_bytes = rows.iter().map(Bytes::len).sum::<usize>() / rows.len();
-            unread_count -= rows.len();
-            self.budget.expect(row_bytes * unread_count)?;
+            self.budget.expect(row_bytes * unread.len())?;
             for ((_, version), row) in batch.iter_mut().zip(rows) {
                 version.kv = decode_shared_kv(&row)?;
                 version.unread = Unread::Nothing;
