@@ -14,25 +14,28 @@ use cli::{
 };
 use config::Command;
 use process::{
-    allocator::Allocator,
+    allocator::{self, Allocator},
     command::{FAILED, USAGE},
 };
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
-/// The settings that jemalloc reads before `main`. With its defaults, a third of a long list's CPU is page faults.
+/// The settings that jemalloc reads at its start. With its defaults, a third of a long list's CPU is page faults.
 /// - Blocks from 1 MiB on share one arena, so a response reuses the pages of one that another thread has built.
 /// - Freed pages stay for two seconds. Without a background thread, that arena would return them at once.
 #[cfg(target_env = "gnu")]
 #[allow(unsafe_code)]
 // SAFETY: jemalloc defines this symbol weakly, as a pointer to a C string.
-#[unsafe(export_name = "malloc_conf")]
+#[unsafe(export_name = "_rjem_malloc_conf")]
 static JEMALLOC_SETTINGS: &[u8; 95] =
     b"oversize_threshold:1048576,dirty_decay_ms:2000,background_thread:true,max_background_threads:1\0";
 
 /// Runs the command line, and returns the exit code.
 pub fn main() -> ExitCode {
+    // Each of glibc's arenas keeps the pages that it once needed, so limit them before any thread starts.
+    allocator::limit_arenas();
+
     // Skip variables that are not UTF-8: they cannot be settings of Cairn.
     let env = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));

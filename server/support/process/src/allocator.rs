@@ -1,5 +1,5 @@
-//! The allocator of the process: jemalloc, with sampling when heap profiles are enabled. jemalloc also replaces
-//! `malloc`, so it serves RocksDB too, without sampling.
+//! The allocator of the process: jemalloc, with sampling when heap profiles are enabled. RocksDB's allocations bypass
+//! it.
 //!
 //! Without sampling, each allocation and each free only checks a global flag. jemalloc's own profiler costs more
 //! even when it is off. server/README.md has the numbers.
@@ -18,7 +18,6 @@ use std::{
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use rustc_hash::{FxBuildHasher, FxHashMap};
-use tikv_jemalloc_sys::mallctl;
 use tikv_jemallocator::Jemalloc;
 
 /// Average bytes between two samples, as in Go.
@@ -192,30 +191,63 @@ fn may_be_sample(block: *mut u8) -> bool {
     block.addr().is_multiple_of(PAGE_BYTES) && !IS_SAMPLING_SUSPENDED.get()
 }
 
-/// Makes the allocator return freed pages to the system at once, at the cost of page faults. Call it before threads are
-/// started.
+/// Limits the arenas of glibc's allocator, unless `MALLOC_ARENA_MAX` is set. Call it before threads are started.
+///
+/// RocksDB allocates with glibc. Every reading thread adds to the block cache from its own arena, and each arena keeps
+/// its peak size. With glibc's default of eight arenas for each core, two cores held 667 MB while 71 MB were in use.
 #[allow(unsafe_code)]
-pub fn disable_page_retention() {
-    // The first arena, and those that are created later.
-    for name in [c"arena.0.dirty_decay_ms", c"arenas.dirty_decay_ms"] {
-        let mut millis = 0_isize;
-        let (null, millis) = (ptr::null_mut(), (&raw mut millis).cast());
-        // SAFETY: both settings are an ssize_t, which is only read during the call. A failure leaves the default.
-        unsafe { mallctl(name.as_ptr(), null, null.cast(), millis, size_of::<isize>()) };
+pub fn limit_arenas() {
+    #[cfg(target_env = "gnu")]
+    if std::env::var_os("MALLOC_ARENA_MAX").is_none() {
+        const MIN_ARENAS: usize = 2;
+        const CORES_PER_ARENA: usize = 4;
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let arenas = (cores / CORES_PER_ARENA).max(MIN_ARENAS);
+        // SAFETY: `mallopt` takes no pointers. A failure leaves the default.
+        unsafe { libc::mallopt(libc::M_ARENA_MAX, arenas as libc::c_int) };
     }
 }
 
-/// Returns the allocator's free pages to the system.
+/// Makes the allocators return freed pages to the system at once instead of within seconds, at the cost of page faults.
+/// Call it before threads are started.
+#[allow(unsafe_code)]
+pub fn disable_page_retention() {
+    // jemalloc's first arena, and those that are created later.
+    for name in [c"arena.0.dirty_decay_ms", c"arenas.dirty_decay_ms"] {
+        let mut millis = 0_isize;
+        let (null, millis) = (ptr::null_mut(), (&raw mut millis).cast());
+        let size = size_of::<isize>();
+        // SAFETY: both settings are an ssize_t, which is only read during the call. A failure leaves the default.
+        unsafe { tikv_jemalloc_sys::mallctl(name.as_ptr(), null, ptr::null_mut(), millis, size) };
+    }
+
+    // RocksDB allocates with glibc, which raises its mmap threshold after the first large block is freed. Memtables
+    // then come from the arenas, which keep their pages after they are freed. A fixed threshold prevents that.
+    #[cfg(target_env = "gnu")]
+    {
+        const MMAP_THRESHOLD_BYTES: libc::c_int = 128 << 10;
+        // SAFETY: `mallopt` takes no pointers. A failure leaves the default.
+        unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES) };
+    }
+}
+
+/// Returns the free pages of jemalloc and glibc to the system. By itself, glibc only ever trims the end of an arena.
 #[allow(unsafe_code)]
 pub fn release_free_pages() {
     // The arena index 4096 is jemalloc's MALLCTL_ARENAS_ALL.
     let name = c"arena.4096.purge";
     let null = ptr::null_mut();
     // SAFETY: the command has neither input nor output. A failure leaves the pages.
-    unsafe { mallctl(name.as_ptr(), null, null.cast(), null, 0) };
+    unsafe { tikv_jemalloc_sys::mallctl(name.as_ptr(), null, ptr::null_mut(), null, 0) };
+    // SAFETY: `malloc_trim` takes no pointers. Its argument is the number of free bytes to keep.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        libc::malloc_trim(0)
+    };
 }
 
-/// The global allocator: jemalloc, with optional sampling for heap profiles.
+/// The global allocator: jemalloc, with optional sampling for heap profiles. With many threads, jemalloc is better than
+/// glibc at returning freed memory to the system, and at keeping its arenas separate.
 pub struct Allocator;
 
 // SAFETY: every call goes to jemalloc, directly or through `Sampling`. So `Sampling` can also free the blocks that were
