@@ -115,7 +115,8 @@ async fn send_chunks<B: KvBackend>(
     chunk_sender: Sender,
 ) -> Result<(), Status> {
     let total_limit = match request.limit {
-        0 => i64::MAX,
+        // As in a range, a negative limit is none.
+        ..=0 => i64::MAX,
         limit => limit,
     };
     request.limit = FIRST_CHUNK_KEYS.min(total_limit);
