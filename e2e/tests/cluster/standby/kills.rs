@@ -227,18 +227,20 @@ fn entries_that_are_applied_during_the_flush_survive_a_promotion() {
     let folder = tempfile::tempdir().unwrap();
     let [mut east, mut west] = ["east", "west"].map(|name| Site::new(folder.path(), name, 1));
     east.start_primary(&[]);
+    east.run_ok("put first yes");
     let flags = [
         east.remote_flag(),
         "--cairn-standby".to_owned(),
         "--cairn-standby-delay=1h".to_owned(),
     ];
     west.launch_with(&flags, |member| member.with_failpoints(PAUSE_AFTER_FLUSH));
-    let status = west.wait_for_all(|status| status["feed"] == "journal" && status["revision"] == 1);
+    west.wait_for_all(|status| status["feed"] == "journal" && status["revision"] == 2);
     for number in 0..VALUES {
         east.run_ok(&format!("put {number} {}", "v".repeat(VALUE_BYTES)));
     }
     east.run_ok("put last yes");
 
+    let status = east.wait_until_primary();
     let old_id = status["clusterId"].as_str().unwrap();
     west.run_ok(&format!("standby promote --abandon={old_id}"));
     assert_eq!(read(&west, "last"), "yes");
