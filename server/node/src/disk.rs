@@ -217,6 +217,9 @@ pub(crate) async fn run(shared: Arc<Shared>, policy: Policy) {
         ticks.tick().await;
         if shared.engine.load().background_errors() > 0 {
             // A background flush or compaction failed. No further write would become durable.
+            if let Some(damage) = shared.engine.load().background_damage() {
+                return shared.fail_node(damage);
+            }
             shared.fail_node(format!(
                 "the engine in {} could not write to its disk; its LOG file there says why",
                 policy.member_folder.display()

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use mvcc::{Cursor, Engine, EngineError, Family, Fault, Read, WriteBatch};
 use rocksdb::{
     AsRawPtr, BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, ErrorKind, FlushOptions,
-    ReadOptions, ReadTier,
+    ReadOptions, ReadTier, WriteOptions,
 };
 use rustix::fs::{FlockOperation, fcntl_lock};
 
@@ -309,6 +309,19 @@ impl RocksEngine {
         errors.ok().flatten().unwrap_or_default()
     }
 
+    /// The damage that a background merge has found, if that is why it failed.
+    pub fn background_damage(&self) -> Option<EngineError> {
+        // RocksDB tells the error that has stopped it only to a write. This one is empty, and never waits.
+        let mut options = WriteOptions::default();
+        options.disable_wal(true);
+        options.set_no_slowdown(true);
+        let written = self
+            .db()
+            .write_opt(rocksdb::WriteBatch::default(), &options);
+        let error = engine_error("merge files", &written.err()?);
+        (error.fault == Fault::Data).then_some(error)
+    }
+
     /// The total time spent writing batches since the engine was opened, including the waits for RocksDB when
     /// it falls behind.
     pub fn write_time(&self) -> Duration {
@@ -581,6 +594,27 @@ mod tests {
     #[test]
     fn rocksdb_conforms() {
         conformance::check(&mut on_disk());
+    }
+
+    #[test]
+    fn damage_that_a_merge_finds_is_reported_with_its_file() {
+        let mut factory = on_disk();
+        let engine = factory.open();
+        let mut batch = WriteBatch::default();
+        batch.put(Family::Key, "a", "value".repeat(100));
+        engine.write(batch).unwrap();
+        engine.flush_all(true).unwrap();
+        assert_eq!(engine.background_damage(), None);
+
+        let name = engine.db().live_files().unwrap().remove(0).name;
+        let table = engine.path().join(name.trim_start_matches('/'));
+        let mut content = fs::read(&table).unwrap();
+        content[10] ^= 1;
+        fs::write(&table, content).unwrap();
+        engine.defragment().unwrap();
+        assert!(engine.background_errors() > 0);
+        let damage = engine.background_damage().unwrap();
+        assert!(damage.cause.contains(&name), "{damage}");
     }
 
     #[test]
