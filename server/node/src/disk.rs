@@ -215,16 +215,8 @@ pub(crate) async fn run(shared: Arc<Shared>, policy: Policy) {
 
     loop {
         ticks.tick().await;
-        if shared.engine.load().background_errors() > 0 {
-            // A background flush or compaction failed. No further write would become durable.
-            if let Some(damage) = shared.engine.load().background_damage() {
-                return shared.fail_node(damage);
-            }
-            shared.fail_node(format!(
-                "the engine in {} could not write to its disk; its LOG file there says why",
-                policy.member_folder.display()
-            ));
-            return;
+        if let Some(error) = shared.engine.load().background_error() {
+            return shared.fail_node(error);
         }
 
         let task_policy = Arc::clone(&policy);

@@ -74,6 +74,14 @@ fn requests_cost_what_they_return() {
     }
 }
 
+/// Whether the condition comes to hold within a minute. Merges run in the background.
+fn eventually(condition: impl Fn() -> bool) -> bool {
+    (0..6000).any(|_| {
+        std::thread::sleep(Duration::from_millis(10));
+        condition()
+    })
+}
+
 /// Between two of the remaining keys are too few tombstones for a gap, so only a merge keeps them from costing.
 #[test]
 fn merge_frees_scans_from_scattered_tombstones() {
@@ -99,10 +107,7 @@ fn merge_frees_scans_from_scattered_tombstones() {
         .engine()
         .merge_deleted_keys_if_many(view.key_count())
         .unwrap();
-    let is_merged = (0..6000).any(|_| {
-        std::thread::sleep(Duration::from_millis(10));
-        visited_entries() <= KEYS / KEPT_ONE_IN
-    });
+    let is_merged = eventually(|| visited_entries() <= KEYS / KEPT_ONE_IN);
     assert!(is_merged, "{} entries", visited_entries());
 }
 
@@ -133,9 +138,8 @@ fn repeated_scans_get_old_rows_merged_away() {
     engine.merge_if_scans_are_slow().unwrap();
     assert!(passed_rows().abs_diff((FILES - 1) * KEYS) < KEYS / 10);
 
-    let is_merged = (0..6000).any(|_| {
+    let is_merged = eventually(|| {
         engine.merge_if_scans_are_slow().unwrap();
-        std::thread::sleep(Duration::from_millis(10));
         visited_entries() == KEYS
     });
     assert!(is_merged, "{} entries", visited_entries());

@@ -14,7 +14,8 @@ use crate::{
 /// A scan steps over this many tombstones and old versions before it looks for a known range without rows (a *gap*, see
 /// `gaps.rs`). Jumping over a gap costs about as much as these steps.
 pub(crate) const MAX_SKIPPED_ENTRIES: u64 = 64;
-/// One in this many steps of a scan of family `cur` counts the old rows that it passes.
+/// One in this many steps of a scan of family `cur` counts the old rows that it passes. Counting costs several
+/// steps, so shorter scans never do. The number is a prime, so that it meets no round pattern of keys again and again.
 const STEPS_PER_SAMPLE: u64 = 61;
 
 /// The cursor of an empty range.

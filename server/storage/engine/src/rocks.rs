@@ -271,13 +271,8 @@ impl RocksEngine {
     /// # Errors
     /// RocksDB accepts no more writes.
     pub fn merge_deleted_keys_if_many(&self, live_keys: u64) -> Result<(), EngineError> {
-        let deleted_keys = self.queue.deleted_keys();
         let threshold = MIN_MERGED_DELETIONS.max(live_keys / LIVE_KEYS_PER_DELETION);
-        if deleted_keys.load(Relaxed) < threshold {
-            return Ok(());
-        }
-        deleted_keys.store(0, Relaxed);
-        self.merger.request()
+        self.merge_current_if(self.queue.deleted_keys().load(Relaxed) >= threshold)
     }
 
     /// Starts a merge if scans have lost more time on old rows than it takes. A key that is often rewritten has a row in
@@ -286,12 +281,17 @@ impl RocksEngine {
     /// # Errors
     /// RocksDB accepts no more writes.
     pub fn merge_if_scans_are_slow(&self) -> Result<(), EngineError> {
-        let passed_rows = &self.database().passed_rows;
         let threshold = MIN_PASSED_ROWS + self.disk_bytes() / DISK_BYTES_PER_PASSED_ROW;
-        if passed_rows.load(Relaxed) < threshold {
+        self.merge_current_if(self.database().passed_rows.load(Relaxed) >= threshold)
+    }
+
+    fn merge_current_if(&self, is_due: bool) -> Result<(), EngineError> {
+        if !is_due {
             return Ok(());
         }
-        passed_rows.store(0, Relaxed);
+        // A merge removes both kinds of rows, so the other kind must not start a second one.
+        self.queue.deleted_keys().store(0, Relaxed);
+        self.database().passed_rows.store(0, Relaxed);
         self.merger.request()
     }
 
@@ -299,27 +299,30 @@ impl RocksEngine {
         self.queue.database().location.path()
     }
 
-    /// The number of background flushes and compactions that failed since the engine was opened. After one, data is
-    /// missing on disk and RocksDB accepts no more writes: the process must exit.
-    pub fn background_errors(&self) -> u64 {
-        let errors = self
+    /// Why a background flush or merge has failed, if one has since the engine was opened. Data may then be missing on
+    /// disk: the process must exit.
+    pub fn background_error(&self) -> Option<EngineError> {
+        const ACTION: &str = "flush or merge files";
+        let count = self
             .db()
             .property_int_value(rocksdb::properties::BACKGROUND_ERRORS);
         // The property always exists. If reading it fails, the next write reports the error.
-        errors.ok().flatten().unwrap_or_default()
-    }
+        count.ok().flatten().filter(|count| *count > 0)?;
 
-    /// The damage that a background merge has found, if that is why it failed.
-    pub fn background_damage(&self) -> Option<EngineError> {
         // RocksDB tells the error that has stopped it only to a write. This one is empty, and never waits.
         let mut options = WriteOptions::default();
         options.disable_wal(true);
         options.set_no_slowdown(true);
-        let written = self
-            .db()
-            .write_opt(rocksdb::WriteBatch::default(), &options);
-        let error = engine_error("merge files", &written.err()?);
-        (error.fault == Fault::Data).then_some(error)
+        let empty = rocksdb::WriteBatch::default();
+        Some(match self.db().write_opt(empty, &options) {
+            Err(cause) if cause.kind() != ErrorKind::Incomplete => engine_error(ACTION, &cause),
+            // Some errors, such as a merge's on a full disk, do not stop writes.
+            _ => {
+                let log = self.path().join("LOG");
+                let cause = format!("it could not write to its disk; {} says why", log.display());
+                EngineError::new(ACTION, cause)
+            }
+        })
     }
 
     /// The total time spent writing batches since the engine was opened, including the waits for RocksDB when
@@ -604,7 +607,7 @@ mod tests {
         batch.put(Family::Key, "a", "value".repeat(100));
         engine.write(batch).unwrap();
         engine.flush_all(true).unwrap();
-        assert_eq!(engine.background_damage(), None);
+        assert_eq!(engine.background_error(), None);
 
         let name = engine.db().live_files().unwrap().remove(0).name;
         let table = engine.path().join(name.trim_start_matches('/'));
@@ -612,8 +615,8 @@ mod tests {
         content[10] ^= 1;
         fs::write(&table, content).unwrap();
         engine.defragment().unwrap();
-        assert!(engine.background_errors() > 0);
-        let damage = engine.background_damage().unwrap();
+        let damage = engine.background_error().unwrap();
+        assert_eq!(damage.fault, Fault::Data);
         assert!(damage.cause.contains(&name), "{damage}");
     }
 
