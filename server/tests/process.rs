@@ -25,6 +25,21 @@ fn version_shows_etcd_first_and_cairn_last() {
     assert_eq!(last, concat!("cairn Version: ", env!("CARGO_PKG_VERSION")));
 }
 
+/// jemalloc finds them by the name of a symbol, so a new version of its crate could drop them silently.
+#[cfg(target_env = "gnu")]
+#[test]
+fn allocator_settings_are_in_effect() {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_cairn"));
+    command.env("_RJEM_MALLOC_CONF", "stats_print:true");
+    let statistics = String::from_utf8(command.arg("--version").output().unwrap().stderr).unwrap();
+    for setting in [
+        "opt.oversize_threshold: 1048576",
+        "background_thread: true)",
+    ] {
+        assert!(statistics.contains(setting), "{statistics}");
+    }
+}
+
 #[test]
 fn help_describes_every_flag() {
     let output = run_cairn(&["--help"]);

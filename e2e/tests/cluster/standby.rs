@@ -57,6 +57,10 @@ fn read(site: &Site, key: &str) -> String {
         .to_owned()
 }
 
+fn cluster_id(site: &Site) -> String {
+    site.statuses()[0]["clusterId"].as_str().unwrap().to_owned()
+}
+
 /// Runs a command of the manual, in which `$EAST` and `$WEST` are the endpoints of the sites.
 fn run_documented(command: &str, east: &Site, west: &Site) -> Outcome {
     let mut shell = Command::new("sh");

@@ -240,12 +240,11 @@ fn start_single_member(member: &Member, folder: &Path) -> Server {
 
 /// On a busy machine a member gives up a slow handshake, which the other logs as a rejection. That does not count.
 fn assert_no_peer_rejected(servers: &[Server]) {
-    let hang_ups = ["broken pipe", "connection reset", "eof"];
     for server in servers {
         let log = server.log().to_lowercase();
         let lines = log.lines();
         for line in lines.filter(|line| line.contains("rejected connection on peer")) {
-            assert!(hang_ups.iter().any(|cause| line.contains(cause)), "{log}");
+            assert!(line.contains("broken pipe"), "{log}");
         }
     }
 }

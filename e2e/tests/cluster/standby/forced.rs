@@ -10,14 +10,10 @@ use e2e::{
     sites::Site,
 };
 
-use super::{LOAD_PERIOD, assert_fails, read, run_documented, start_pair};
+use super::{LOAD_PERIOD, assert_fails, cluster_id, read, run_documented, start_pair};
 
 /// A forced promotion skips this many revisions.
 const SKIPPED_REVISIONS: i64 = 1_000_000_000;
-
-fn cluster_id(site: &Site) -> String {
-    site.statuses()[0]["clusterId"].as_str().unwrap().to_owned()
-}
 
 #[test]
 fn one_standby_wins_and_the_old_site_fences_itself_by_the_archive() {
@@ -131,8 +127,15 @@ async fn site_that_died_under_load_never_serves_again() {
     east.run_ok("put last yes");
     super::wait_until("the last write", || read_at(&west, 0) == "yes");
     let old_id = cluster_id(&east);
-    east.servers.iter_mut().for_each(Server::kill);
+
+    // Each old member has a write that the standby lacks. One without would become a standby by itself.
+    west.servers[0].kill();
     west.servers[2].kill();
+    for number in 0..3 {
+        east.client_of(number..number + 1).run_ok("put lost yes");
+    }
+    east.servers.iter_mut().for_each(Server::kill);
+    west.servers[0].restart();
     assert_fails(
         &west.run(&format!("standby promote --abandon={old_id}")),
         "needs 2 of the 3 members",
@@ -151,15 +154,13 @@ async fn site_that_died_under_load_never_serves_again() {
     east.servers.iter_mut().for_each(Server::relaunch);
     east.wait_for_all(|status| {
         assert!(status["role"] != "primary", "{status}");
-        status["role"] == "superseded" || status["role"] == "standby"
+        status["role"] == "superseded"
     });
-    // A member that has lost no write restarts as a standby by itself, and misses a command meanwhile.
-    super::wait_until("the command to reach all members", || {
-        east.run("standby rejoin --discard").code == 0
-    });
+    east.run_ok("standby rejoin --discard");
     east.wait_until_following(&west, "journal");
     east.run_ok("standby switchover");
     assert_eq!(east.run_ok("get new"), "new\nyes\n");
+    assert_eq!(east.run_ok("get lost"), "");
 }
 
 /// The value of the key `last` at one member; empty while that does not answer.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use e2e::{Link, Server, failpoints::died_at, sites::Site};
 
-use super::{LoadOnBoth, assert_fails, read, start_pair, wait_until};
+use super::{LoadOnBoth, assert_fails, cluster_id, read, start_pair, wait_until};
 
 /// The first is a step of a new standby. The second and the third are steps of the member that leads a promotion.
 pub const FAILPOINTS: &[&str] = &[
@@ -240,8 +240,6 @@ fn entries_that_are_applied_during_the_flush_survive_a_promotion() {
     }
     east.run_ok("put last yes");
 
-    let status = east.wait_until_primary();
-    let old_id = status["clusterId"].as_str().unwrap();
-    west.run_ok(&format!("standby promote --abandon={old_id}"));
+    west.run_ok(&format!("standby promote --abandon={}", cluster_id(&east)));
     assert_eq!(read(&west, "last"), "yes");
 }

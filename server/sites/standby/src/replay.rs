@@ -52,8 +52,8 @@ impl Standby {
 
     /// Returns when all entries of the log are applied that can be, and the engine is durable. The delay must be off.
     pub(crate) async fn finish_replay(&self) {
-        // A base that is being imported may let the log continue.
         let applied_before = self.applied();
+        // A base that is being imported may let the log continue.
         self.host.flush().await;
         if let Some(pause) = failpoint::STANDBY_AFTER_FLUSH.pause() {
             sleep(pause).await;
