@@ -1,5 +1,12 @@
 //! Key prefixes: their `range_end` in a request, and the folders that slashes divide a key into.
 
+use bytes::Bytes;
+
+/// The smallest key that is greater than `key`.
+pub fn next_key(key: &[u8]) -> Bytes {
+    [key, b"\0"].concat().into()
+}
+
 /// The first key after all keys with a prefix; `None` if there is none, because the prefix is empty or all `0xff`.
 pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     // Increment the last byte that can be incremented, and drop the `0xff` bytes after it.

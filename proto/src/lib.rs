@@ -10,6 +10,7 @@
 //! responses from stored bytes. `text.rs` formats requests for logs, and `keys.rs` turns a prefix into a range.
 
 pub mod entries;
+pub mod errors;
 pub mod framed;
 pub mod keys;
 pub mod text;

@@ -2,9 +2,12 @@
 //! nothing else is held between reads. If the revision is compacted meanwhile, the stream ends with that error, and the
 //! client must discard what it has received.
 
-use proto::etcdserverpb::{
-    RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader,
-    range_request::{SortOrder, SortTarget},
+use proto::{
+    etcdserverpb::{
+        RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader,
+        range_request::{SortOrder, SortTarget},
+    },
+    keys::next_key,
 };
 use spans::{Span, attribute, text};
 use tokio::sync::mpsc;
@@ -168,7 +171,7 @@ async fn send_chunks<B: KvBackend>(
             return Ok(());
         };
         keys_sent += keys_read;
-        request.key = next_start.into();
+        request.key = next_start;
         request.limit = next_chunk_limit.min(total_limit - keys_sent);
     }
 }
@@ -185,14 +188,6 @@ fn pin_revision_and_build_header<B: KvBackend>(
     }
     status::set_ids_and_term(backend, &mut header);
     header
-}
-
-/// The smallest key that is greater than `key`.
-fn next_key(key: &[u8]) -> Vec<u8> {
-    let mut after = Vec::with_capacity(key.len() + 1);
-    after.extend_from_slice(key);
-    after.push(0);
-    after
 }
 
 fn approximate_bytes(read_response: &RangeResponse) -> usize {

@@ -7,7 +7,7 @@ use std::{convert::Infallible, time::Duration};
 
 use anyhow::anyhow;
 use cutover::{Attempt, Contents, Fence, Phase};
-use datadir::folder_of;
+use datadir::{check_disk, folder_of};
 use mvcc::Engine;
 use tokio::time::{sleep, timeout};
 use tracing::info;
@@ -15,7 +15,6 @@ use tracing::info;
 use crate::{
     Alarm, AuthState, Follower, Voter, alarms_of,
     follower::{Interruption, Task},
-    load::check_disk,
     replica::contents_of,
 };
 

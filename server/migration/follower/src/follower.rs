@@ -4,9 +4,9 @@ use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 use anyhow::{Context, bail, ensure};
 use axum::Router;
-use config::{Config, Credentials, Follow};
+use config::{Config, Follow};
 use cutover::{Activity, ClusterId, Clusters, Status, Vote};
-use datadir::{DataPaths, create_private_folder, has_data, read_small_file};
+use datadir::{DataPaths, create_private_folder, has_data, prepare_log_folder, with_password};
 use parking_lot::Mutex;
 use process::format_error;
 use snapshot::{InitialCluster, InitialMember};
@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::{
-    Source, Voter, promote,
+    Source, Voter,
     record::Record,
     replica::{Replica, SharedReplica},
     routes,
@@ -186,7 +186,7 @@ impl Follower {
         create_private_folder(&config.data_dir)?;
         create_private_folder(&follower.paths.folder)?;
         create_private_folder(&follower.paths.snapshot_folder())?;
-        promote::prepare_log_folder(&follower.paths.log)?;
+        prepare_log_folder(&follower.paths.log)?;
         Ok(Arc::new(follower))
     }
 
@@ -310,22 +310,4 @@ impl Follower {
         let target = ClusterId(metadata.cluster_id);
         Ok(Clusters { source, target })
     }
-}
-
-/// The settings of the client for another cluster, with the password from its file. `flag` names its endpoints.
-///
-/// # Errors
-/// The file cannot be read.
-pub fn with_password(follow: &Follow, flag: &str) -> anyhow::Result<config::Client> {
-    let mut settings = follow.source.clone();
-    if let Some(path) = &follow.password_file {
-        let password = read_small_file(path)?
-            .with_context(|| format!("{flag}-password-file={} does not exist", path.display()))?;
-        settings.credentials = Some(Credentials::Password {
-            name: follow.user.clone(),
-            // Editors and `echo` end a file with a line break.
-            password: password.trim_end_matches(['\r', '\n']).to_owned(),
-        });
-    }
-    Ok(settings)
 }

@@ -27,9 +27,7 @@ mod source;
 pub mod survey;
 mod voting;
 
-pub use follower::{Follower, Start, with_password};
-pub use load::check_disk;
-pub use promote::{ignore_missing, prepare_log_folder, staged};
+pub use follower::{Follower, Start};
 pub use source::{
     Alarm, AuthState, STOPPED_AFTER, Source, Voter, alarms_of, check_version, is_nearly_full,
 };

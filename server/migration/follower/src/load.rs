@@ -15,7 +15,7 @@ use anyhow::{Context, ensure};
 use bytesize::ByteSize;
 use contract::room;
 use cutover::Activity;
-use datadir::free_bytes;
+use datadir::check_disk;
 use prost::Message;
 use proto::{etcdserverpb::WatchResponse, mvccpb::Event};
 use snapshot::Snapshot;
@@ -33,8 +33,6 @@ use crate::{
 const DOWNLOAD_FILE: &str = "source.db";
 /// Engines are named after a raft index. A copy has none, and takes one below all of the new log.
 const ENGINE_INDEX: u64 = 1;
-/// Disk space that must stay free beside the copy: for the new log, and for the mark below which a member raises NOSPACE.
-const RESERVED_BYTES: u64 = 6 * wal::SEGMENT_BYTES;
 
 impl Follower {
     /// Replaces the copy. Returns the watch that continues it, unless that has failed meanwhile.
@@ -131,23 +129,6 @@ impl Follower {
         );
         Ok(())
     }
-}
-
-/// Checks that `bytes` fit into `folder` beside the reserve. Returns the bytes that would remain.
-///
-/// # Errors
-/// They do not.
-pub fn check_disk(folder: &Path, bytes: u64) -> anyhow::Result<u64> {
-    let free =
-        free_bytes(folder).with_context(|| format!("could not inspect {}", folder.display()))?;
-    let needed = bytes.saturating_add(RESERVED_BYTES);
-    free.checked_sub(needed).with_context(|| {
-        format!(
-            "the copy needs {} free in {}. Free space there, or enlarge the disk",
-            ByteSize(needed),
-            folder.display()
-        )
-    })
 }
 
 /// Batches of events in a file without a name, each after its length.

@@ -3,7 +3,7 @@
 use std::{pin::pin, time::Duration};
 
 use anyhow::{Context, anyhow, bail, ensure};
-use client::{AUTH_NOT_ENABLED, MAX_MESSAGE_BYTES, Member, Members, describe_status};
+use client::{MAX_MESSAGE_BYTES, Member, Members, describe_status};
 use cutover::{ClusterId, Fence};
 use futures::{
     StreamExt, TryStreamExt,
@@ -330,7 +330,9 @@ impl Voter {
         };
         let enabled = self.send(login, async |channel, request| {
             match AuthClient::new(channel).authenticate(request).await {
-                Err(error) if error.message().contains(AUTH_NOT_ENABLED) => Ok(false.into()),
+                Err(error) if error.message().contains(proto::errors::AUTH_NOT_ENABLED) => {
+                    Ok(false.into())
+                }
                 Err(error) if error.code() != Code::InvalidArgument => Err(error),
                 _ => Ok(true.into()),
             }

@@ -12,6 +12,7 @@
 
 #[cfg(feature = "dial")]
 mod dial;
+mod no_proxy;
 #[cfg(feature = "dial")]
 mod proxy;
 mod url;
@@ -20,6 +21,7 @@ mod url;
 pub use dial::{
     Connector, DialOptions, Stream, request_uri, resolve, server_name, set_host_header,
 };
+pub use no_proxy::bypasses_proxy;
 #[cfg(feature = "dial")]
 pub use proxy::Proxies;
 pub use url::{BadUrl, Url, split_host_port};

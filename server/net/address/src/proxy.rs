@@ -3,13 +3,10 @@
 //! The matcher of the HTTP library has other rules. It sends loopback through the proxy, knows neither ports nor `*.`
 //! in `NO_PROXY`, and ignores a proxy that it cannot parse.
 
-use std::net::IpAddr;
-
 use base64::{Engine, prelude::BASE64_STANDARD};
 use http::{HeaderValue, Uri};
-use ipnet::IpNet;
 
-use crate::{Url, request_uri, server_name, split_host_port, url::unescape_user};
+use crate::{Url, bypasses_proxy, request_uri, server_name, url::unescape_user};
 
 /// The proxies of a process. The default has none.
 #[derive(Clone, Debug, Default)]
@@ -18,8 +15,8 @@ pub struct Proxies {
     https: Option<Result<Proxy, String>>,
     /// The parsed `HTTP_PROXY`, or its parse error.
     http: Option<Result<Proxy, String>>,
-    /// The entries of `NO_PROXY`, in lower case.
-    no_proxy_entries: Vec<String>,
+    /// The value of `NO_PROXY`.
+    no_proxy: String,
     /// Whether every connection tunnels through `HTTPS_PROXY`, even without TLS, as in gRPC libraries.
     is_grpc: bool,
 }
@@ -61,12 +58,10 @@ impl Proxies {
         };
         let parse_proxy =
             |variable| read_variable(variable).map(|text| Proxy::parse(variable, text.trim()));
-        let no_proxy_entries = read_variable("NO_PROXY").unwrap_or_default().to_lowercase();
-        let no_proxy_entries = no_proxy_entries.split(',').flat_map(str::split_whitespace);
         Self {
             https: parse_proxy("HTTPS_PROXY"),
             http: parse_proxy("HTTP_PROXY"),
-            no_proxy_entries: no_proxy_entries.map(str::to_owned).collect(),
+            no_proxy: read_variable("NO_PROXY").unwrap_or_default(),
             is_grpc: false,
         }
     }
@@ -105,10 +100,7 @@ impl Proxies {
         let host = server_name(uri).to_lowercase();
         let port = port_of(uri);
         let host = host.trim_end_matches('.');
-        let is_loopback =
-            host == "localhost" || parse_address(host).is_some_and(|ip| ip.is_loopback());
-        let is_in_no_proxy = |entry: &String| matches_exception(entry, host, port);
-        if is_loopback || self.no_proxy_entries.iter().any(is_in_no_proxy) {
+        if bypasses_proxy(&self.no_proxy, host, port) {
             return Ok(Route::Direct);
         }
         let add_hint = |problem| format!("{problem}. To connect directly, add {host} to NO_PROXY");
@@ -166,42 +158,6 @@ pub(crate) fn destination(uri: &Uri) -> String {
         (host, port) if host.contains(':') => format!("[{host}]:{port}"),
         (host, port) => format!("{host}:{port}"),
     }
-}
-
-fn parse_address(host: &str) -> Option<IpAddr> {
-    let address: IpAddr = host.trim_matches(['[', ']']).parse().ok()?;
-    Some(address.to_canonical())
-}
-
-/// Whether an entry of `NO_PROXY` covers a host. Names are not resolved for this.
-fn matches_exception(entry: &str, host: &str, port: u16) -> bool {
-    if entry == "*" {
-        return true;
-    }
-    if let Ok(network) = entry.parse::<IpNet>() {
-        return parse_address(host).is_some_and(|address| network.contains(&address));
-    }
-    // An entry with a port covers only that port.
-    let name = match split_host_port(entry) {
-        Some((name, entry_port)) if entry_port.parse() == Ok(port) => name,
-        Some(_) => return false,
-        None => entry,
-    };
-    if let Some(address) = parse_address(host) {
-        return parse_address(name) == Some(address);
-    }
-    // `example.com` covers itself and its subdomains; `.example.com` and `*.example.com` cover only the subdomains.
-    // A trailing dot is ignored.
-    let name = name.trim_start_matches('*').trim_end_matches('.');
-    if name.is_empty() {
-        return false;
-    }
-    let Some(prefix) = host.strip_suffix(name) else {
-        return false;
-    };
-    let is_same_host = prefix.is_empty();
-    let is_subdomain = prefix.ends_with('.') || name.starts_with('.');
-    is_same_host || is_subdomain
 }
 
 #[cfg(test)]

@@ -2,28 +2,29 @@
 
 use std::{sync::Arc, time::Duration};
 
-use address::{DialOptions, Proxies, Url, request_uri, server_name};
+use address::{DialOptions, Proxies, Url, request_uri};
 use anyhow::Context;
-use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
-use hyper_util::rt::TokioIo;
-use tls::{ServerName, Tls};
-use tokio::time::timeout;
+use connector::{Connector, HandshakeTimeout, Stream};
+use tls::Tls;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tower::{BoxError, Service, service_fn};
 
 /// The minimum keepalive interval. gRPC servers disconnect clients that ping more often.
-pub(crate) const MIN_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+const MIN_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
-
-type Stream = MaybeHttpsStream<TokioIo<address::Stream>>;
 
 /// The settings for connecting to an endpoint: TLS, proxies, the connect timeout and the keepalive.
 #[derive(Clone)]
-pub(crate) struct Dialer {
+pub struct Dialer {
+    /// The certificates, and which servers are trusted.
     pub tls: Arc<Tls>,
+    /// The HTTP proxies.
     pub proxies: Proxies,
+    /// The timeout for connecting, including the TLS handshake.
     pub connect_timeout: Duration,
+    /// Idle time before a keepalive ping. A time below the servers' minimum is raised.
     pub keepalive_interval: Duration,
+    /// The keepalive response timeout.
     pub keepalive_timeout: Duration,
 }
 
@@ -42,7 +43,7 @@ pub fn collector_channel(url: &Url, tls: &Arc<Tls>, timeout: Duration) -> anyhow
 }
 
 /// The URI of an endpoint. `default_to_tls` chooses the scheme of an endpoint that has none.
-pub(crate) fn parse_endpoint(endpoint: &str, default_to_tls: bool) -> anyhow::Result<Uri> {
+pub fn parse_endpoint(endpoint: &str, default_to_tls: bool) -> anyhow::Result<Uri> {
     let url = if endpoint.contains("://") {
         Url::parse(endpoint)
     } else if default_to_tls {
@@ -63,38 +64,34 @@ pub(crate) fn parse_endpoint(endpoint: &str, default_to_tls: bool) -> anyhow::Re
 
 impl Dialer {
     /// Opens a connection. With TLS, it asks for the application `protocol`.
-    pub async fn connect(self, uri: Uri, protocol: &[u8]) -> Result<Stream, BoxError> {
-        let mut tcp_connector = address::Connector::new(DialOptions {
+    pub(crate) async fn connect(
+        self,
+        uri: Uri,
+        protocol: &'static [u8],
+    ) -> Result<Stream, BoxError> {
+        let plain = address::Connector::new(DialOptions {
             timeout: self.connect_timeout,
             source_address: None,
             write_timeout: None,
-        })
-        .with_proxies(self.proxies);
-        if uri.scheme_str() == Some("http") {
-            // Plain HTTP needs no CA bundle, and the machine may have none.
-            return Ok(MaybeHttpsStream::Http(tcp_connector.call(uri).await?));
-        }
-
-        let mut config = (*self.tls.client_config()?).clone();
-        config.alpn_protocols = vec![protocol.to_vec()];
-        let resolve_name = |uri: &Uri| ServerName::try_from(server_name(uri));
-        let force_https = false;
-        let mut connector = HttpsConnector::new(
-            tcp_connector,
-            Arc::new(config),
-            force_https,
-            Arc::new(resolve_name),
-        );
-        let connecting = tls::with_go_errors(connector.call(uri));
-        match timeout(self.connect_timeout, connecting).await {
-            Ok(connected) => connected,
-            Err(_) => Err("the connection took too long".into()),
+        });
+        let mut connector = Connector {
+            plain: plain.with_proxies(self.proxies),
+            tls: self.tls,
+            protocol: Some(protocol),
+            handshake_timeout: self.connect_timeout,
+        };
+        match connector.call(uri).await {
+            // One timeout covers both steps here, so the handshake may not have begun.
+            Err(error) if error.is::<HandshakeTimeout>() => {
+                Err("the connection took too long".into())
+            }
+            connected => connected,
         }
     }
 }
 
 /// A channel that connects on first use, and reconnects after a failure.
-pub(crate) fn channel(uri: Uri, dialer: &Dialer) -> anyhow::Result<Channel> {
+pub fn channel(uri: Uri, dialer: &Dialer) -> anyhow::Result<Channel> {
     let connect = {
         let dialer = dialer.clone();
         let uri = uri.clone();
@@ -106,7 +103,7 @@ pub(crate) fn channel(uri: Uri, dialer: &Dialer) -> anyhow::Result<Channel> {
     let authority = uri.authority().context("the endpoint has no host")?;
     let endpoint = Endpoint::from_shared(format!("http://{authority}"))?
         .origin(uri)
-        .http2_keep_alive_interval(dialer.keepalive_interval)
+        .http2_keep_alive_interval(dialer.keepalive_interval.max(MIN_KEEPALIVE_INTERVAL))
         .keep_alive_timeout(dialer.keepalive_timeout);
     Ok(endpoint.connect_with_connector_lazy(service_fn(connect)))
 }

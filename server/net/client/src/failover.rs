@@ -7,101 +7,15 @@ use std::{
     time::Duration,
 };
 
-use config::{Client, Credentials};
-use parking_lot::Mutex;
-use proto::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient};
+use config::Client;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::{
-    Code, ConnectError, Request, Status,
-    metadata::{Ascii, MetadataValue},
-    transport::Channel,
-};
+use tonic::{Code, ConnectError, Request, Status, metadata::MetadataValue, transport::Channel};
 use tracing::warn;
 
-use crate::Members;
+use crate::{Login, Members, Token, with_token};
 
 /// The delay after all members have failed once.
 const ROUND_BACKOFF: Duration = Duration::from_millis(200);
-
-type Token = MetadataValue<Ascii>;
-
-/// An etcd user, and its current auth token.
-pub struct Login {
-    /// The name and password. `None` if only a token was configured, which then cannot be replaced when it expires.
-    credentials: Option<(String, String)>,
-    /// Whether requests continue without a token while the store has authentication disabled.
-    allows_disabled_auth: bool,
-    token: Mutex<Option<Token>>,
-}
-
-impl Login {
-    /// The user that the client flags name, if they name one.
-    ///
-    /// # Errors
-    /// The token cannot be sent as metadata.
-    pub fn from_settings(settings: &Client) -> anyhow::Result<Option<Self>> {
-        Ok(match settings.credentials.clone() {
-            Some(Credentials::Password { name, password }) => {
-                Some(Self::of_program(name, password))
-            }
-            Some(Credentials::Token(token)) => Some(Self::of_token(token.parse()?)),
-            None => None,
-        })
-    }
-
-    /// The user of the program itself. While the store has authentication disabled, requests are sent without a token.
-    pub fn of_program(name: String, password: String) -> Self {
-        Self {
-            allows_disabled_auth: true,
-            ..Self::for_caller(name, password)
-        }
-    }
-
-    /// A token that the program was given for its own user.
-    pub fn of_token(token: MetadataValue<Ascii>) -> Self {
-        Self {
-            credentials: None,
-            allows_disabled_auth: false,
-            token: Mutex::new(Some(token)),
-        }
-    }
-
-    /// A caller's user. A store with authentication disabled cannot check the password, so the login fails there.
-    pub fn for_caller(name: String, password: String) -> Self {
-        Self {
-            credentials: Some((name, password)),
-            allows_disabled_auth: false,
-            token: Mutex::default(),
-        }
-    }
-
-    /// Logs in and caches the token. Returns `None` if the login is optional and authentication is disabled.
-    async fn fetch_token(&self, channel: Channel) -> Result<Option<Token>, Status> {
-        let Some((name, password)) = self.credentials.clone() else {
-            return Err(Status::unauthenticated("invalid auth token"));
-        };
-        let request = AuthenticateRequest { name, password };
-        let mut client = AuthClient::new(channel);
-        let token = match client.authenticate(request_with_token(request, None)).await {
-            Ok(response) => Some(
-                response
-                    .into_inner()
-                    .token
-                    .parse()
-                    .map_err(|_| Status::data_loss("the auth token is not ASCII"))?,
-            ),
-            // The full message is "authentication is not enabled".
-            Err(status)
-                if self.allows_disabled_auth && status.message().contains("is not enabled") =>
-            {
-                None
-            }
-            Err(status) => return Err(status),
-        };
-        self.token.lock().clone_from(&token);
-        Ok(token)
-    }
-}
 
 /// The members of a Cairn or etcd cluster, which are tried in turn.
 pub struct Failover {
@@ -163,7 +77,7 @@ impl Failover {
 
     /// Checks a password.
     pub async fn log_in(&self, login: &Login) -> Result<(), Status> {
-        self.send(None, (), |channel, _| login.fetch_token(channel))
+        self.send(None, (), |channel, _| fetch_token(login, channel))
             .await
             .map(drop)
     }
@@ -231,41 +145,28 @@ async fn send_as<Q: Clone, T, F: Future<Output = Result<T, Status>>>(
     request: Q,
     rpc: &impl Fn(Channel, Request<Q>) -> F,
 ) -> Result<T, Status> {
-    let Some(login) = login else {
-        return rpc(channel.clone(), request_with_token(request, None)).await;
-    };
-    let cached_token = login.token.lock().clone();
-    if cached_token.is_some() {
-        match rpc(
+    let call = |token| {
+        rpc(
             channel.clone(),
-            request_with_token(request.clone(), cached_token),
+            require_leader(with_token(token, request.clone())),
         )
-        .await
-        {
-            Err(status) if is_token_stale(&status) => {}
-            answer => return answer,
-        }
+    };
+    match login {
+        Some(login) => login.call(fetch_token(login, channel.clone()), call).await,
+        None => call(None).await,
     }
-    let token = login.fetch_token(channel.clone()).await?;
-    rpc(channel.clone(), request_with_token(request, token)).await
 }
 
-fn request_with_token<Q>(request: Q, token: Option<Token>) -> Request<Q> {
-    let mut request = Request::new(request);
+async fn fetch_token(login: &Login, channel: Channel) -> Result<Option<Token>, Status> {
+    let to_request = |request| require_leader(Request::new(request));
+    login.fetch_token(channel, to_request).await
+}
+
+/// Makes a member without a leader refuse the call, or end the watch, instead of staying silent.
+fn require_leader<Q>(mut request: Request<Q>) -> Request<Q> {
     let metadata = request.metadata_mut();
-    // With `hasleader`, a member without a leader refuses calls and ends watches, instead of staying silent.
     metadata.insert(proto::HAS_LEADER, MetadataValue::from_static("true"));
-    if let Some(token) = token {
-        metadata.insert("token", token);
-    }
     request
-}
-
-/// Whether a new login may help. The message is matched, because watches report these errors without a gRPC code.
-fn is_token_stale(status: &Status) -> bool {
-    ["invalid auth token", "revision of auth store is old"]
-        .iter()
-        .any(|text| status.message().contains(text))
 }
 
 /// Whether a retry, on another member or later, may succeed. tonic reports broken connections with several codes.

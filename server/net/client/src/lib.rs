@@ -9,17 +9,17 @@
 mod channel;
 mod failover;
 mod journal;
+mod login;
 mod members;
 mod page;
 mod site;
 mod snapshot;
 
-pub use channel::collector_channel;
-pub use failover::{Failover, Login, Reply};
+pub use channel::{Dialer, channel, collector_channel, parse_endpoint};
+pub use failover::{Failover, Reply};
 pub use journal::{FollowError, JournalStream};
-pub use members::{
-    AUTH_NOT_ENABLED, MAX_MESSAGE_BYTES, Member, Members, describe_status, is_unanswered,
-};
+pub use login::{Login, Token, with_token};
+pub use members::{MAX_MESSAGE_BYTES, Member, Members, describe_status, is_unanswered};
 pub use page::Page;
 pub use site::SiteStatuses;
 pub use snapshot::{CurrentSnapshot, receive};

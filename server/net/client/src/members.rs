@@ -4,14 +4,13 @@ use std::{error::Error as _, iter::successors, sync::Arc, time::Duration};
 
 use address::Proxies;
 use anyhow::{Context, bail, ensure};
-use config::{Client, Credentials};
+use config::Client;
 use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use proto::{
     cairnpb::{UsageRequest, UsageResponse, usage_client::UsageClient},
     etcdserverpb::{
-        AuthenticateRequest, MemberListRequest, StatusRequest, StatusResponse,
-        auth_client::AuthClient, cluster_client::ClusterClient,
+        MemberListRequest, StatusRequest, StatusResponse, cluster_client::ClusterClient,
         maintenance_client::MaintenanceClient,
     },
 };
@@ -19,16 +18,15 @@ use tls::{Pair, Tls};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{
     Code, Request, Status,
-    metadata::{Ascii, MetadataValue},
     transport::{Channel, Uri},
 };
 
-use crate::channel::{Dialer, KEEPALIVE_TIMEOUT, MIN_KEEPALIVE_INTERVAL, channel, parse_endpoint};
+use crate::{
+    Login, Token,
+    channel::{Dialer, KEEPALIVE_TIMEOUT, channel, parse_endpoint},
+    with_token,
+};
 
-/// The error for a login while authentication is disabled.
-pub const AUTH_NOT_ENABLED: &str = "authentication is not enabled";
-/// The error for a JWT from before the last change of users or roles.
-const AUTH_OLD_REVISION: &str = "revision of auth store is old";
 /// The pause before members that did not answer are asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum size of a gRPC message. It is generous, because a raft entry can be as large as `--max-request-bytes`.
@@ -37,7 +35,13 @@ pub const MAX_MESSAGE_BYTES: usize = 1 << 30;
 /// A member with more unapplied entries than this is used last. etcd refuses writes at the same backlog.
 const MAX_BACKLOG: u64 = 5000;
 
-type Token = MetadataValue<Ascii>;
+async fn within<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    let response = timeout(limit, call).await;
+    response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")))
+}
 
 /// A member of the cluster, with the channel to it.
 #[derive(Clone)]
@@ -82,9 +86,7 @@ pub struct Members {
     /// The members of the last member list. `None` if the list is not used, and calls go only to `configured`.
     discovered: Option<Arc<Mutex<Vec<Member>>>>,
     pub(crate) dialer: Dialer,
-    /// The name and password to log in with.
-    name_and_password: Option<(String, String)>,
-    token: Arc<Mutex<Option<Token>>>,
+    login: Option<Arc<Login>>,
     /// The timeout of a call, including the time to connect.
     pub(crate) call_timeout: Duration,
 }
@@ -113,16 +115,11 @@ impl Members {
             tls,
             proxies: Proxies::default(),
             connect_timeout: settings.dial_timeout,
-            keepalive_interval: settings.keepalive_time.max(MIN_KEEPALIVE_INTERVAL),
+            keepalive_interval: settings.keepalive_time,
             keepalive_timeout: match settings.keepalive_timeout {
                 Duration::ZERO => KEEPALIVE_TIMEOUT,
                 timeout => timeout,
             },
-        };
-        let (name_and_password, token) = match settings.credentials.clone() {
-            Some(Credentials::Password { name, password }) => (Some((name, password)), None),
-            Some(Credentials::Token(token)) => (None, Some(token.parse()?)),
-            None => (None, None),
         };
 
         let members = settings
@@ -133,8 +130,7 @@ impl Members {
             configured: Arc::new(members.collect::<anyhow::Result<_>>()?),
             discovered: None,
             dialer,
-            name_and_password,
-            token: Arc::new(Mutex::new(token)),
+            login: Login::from_settings(settings)?.map(Arc::new),
             call_timeout: settings.dial_timeout + settings.command_timeout,
         })
     }
@@ -178,7 +174,7 @@ impl Members {
 
     /// Whether the last login returned a JWT, which has three parts. `None` without a token.
     pub fn has_jwt(&self) -> Option<bool> {
-        let token = self.token.lock().clone()?;
+        let token = self.login.as_ref()?.token()?;
         Some(token.as_bytes().split(|byte| *byte == b'.').count() == 3)
     }
 
@@ -232,40 +228,15 @@ impl Members {
         call_timeout: Duration,
         call: impl Fn(Channel, Option<Token>) -> F,
     ) -> Result<T, Status> {
-        let call_with_timeout = |token| {
-            let result = timeout(call_timeout, call(member.channel.clone(), token));
-            async {
-                result
-                    .await
-                    .unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")))
+        let call = |token| within(call_timeout, call(member.channel.clone(), token));
+        match &self.login {
+            Some(login) if login.has_password() => {
+                let new_token = login.fetch_token(member.channel.clone(), Request::new);
+                login.call(within(self.call_timeout, new_token), call).await
             }
-        };
-
-        let cached_token = self.token.lock().clone();
-        let Some((name, password)) = &self.name_and_password else {
-            return call_with_timeout(cached_token).await;
-        };
-        if cached_token.is_some() {
-            match call_with_timeout(cached_token).await {
-                Err(status) if status.code() == Code::Unauthenticated => {}
-                Err(status) if status.message().contains(AUTH_OLD_REVISION) => {}
-                response => return response,
-            }
+            // The member's own error says why it refuses a configured token.
+            login => call(login.as_deref().and_then(Login::token)).await,
         }
-
-        let login = AuthenticateRequest {
-            name: name.clone(),
-            password: password.clone(),
-        };
-        let mut client = AuthClient::new(member.channel.clone());
-        let token = match timeout(self.call_timeout, client.authenticate(login)).await {
-            Ok(Ok(response)) => response.into_inner().token.parse().ok(),
-            Ok(Err(status)) if status.message().contains(AUTH_NOT_ENABLED) => None,
-            Ok(Err(status)) => return Err(status),
-            Err(_) => return Err(Status::deadline_exceeded("no answer in time")),
-        };
-        self.token.lock().clone_from(&token);
-        call_with_timeout(token).await
     }
 
     /// Returns the members that respond with their statuses, and the errors of the others. Members that are up to date
@@ -414,12 +385,4 @@ pub fn describe_status(member: &Member, grpc_error: &Status) -> String {
         (None, message) => message.to_owned(),
     };
     format!("{}: {reason}", member.endpoint)
-}
-
-pub(crate) fn with_token<T>(token: Option<Token>, request: T) -> Request<T> {
-    let mut request = Request::new(request);
-    if let Some(token) = token {
-        request.metadata_mut().insert("token", token);
-    }
-    request
 }

@@ -13,7 +13,8 @@ use tonic::{Status, Streaming};
 
 use crate::{
     Member, Members, describe_status,
-    members::{may_be_stale, member_id, with_token},
+    members::{may_be_stale, member_id},
+    with_token,
 };
 
 /// Bytes of the SHA-256 at the end of a snapshot.

@@ -295,7 +295,7 @@ impl Registry {
             .await;
         if let Ok(mut watch) = watch_result {
             while state.members.len() < state.cluster_size {
-                let Ok(Some(response)) = watch.responses.message().await else {
+                let Ok(Some(response)) = watch.message().await else {
                     break;
                 };
                 if response.canceled {

@@ -8,6 +8,7 @@ use std::{
 
 use address::{Url, request_uri, set_host_header};
 use bytes::Bytes;
+use connector::Connector;
 use http::{Method, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Full, Limited, combinators::UnsyncBoxBody};
 use hyper::body::Incoming;
@@ -23,8 +24,9 @@ use proto::{
 use state::{Error, Member, Version};
 use tls::Tls;
 
-use crate::connect::Connector;
-
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout for connecting and the TLS handshake together.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout of a short call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a response that is read.
@@ -92,7 +94,16 @@ impl Client {
         // connection that etcd is closing.
         let http = HttpClient::builder(TokioExecutor::new())
             .pool_idle_timeout(Duration::from_secs(3))
-            .build(Connector::new(tls, write_timeout, source_address));
+            .build(Connector {
+                plain: address::Connector::new(address::DialOptions {
+                    timeout: CONNECT_TIMEOUT,
+                    source_address,
+                    write_timeout: Some(write_timeout),
+                }),
+                tls,
+                protocol: None,
+                handshake_timeout: HANDSHAKE_TIMEOUT,
+            });
         Self { http }
     }
 

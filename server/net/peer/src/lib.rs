@@ -13,7 +13,6 @@
 
 mod client;
 mod codec;
-mod connect;
 mod files;
 mod hashkv;
 mod outbound;

@@ -24,6 +24,8 @@ mod go_errors;
 mod handshake;
 mod memory;
 mod reload;
+// The kubectl plugin uses this crate on Windows too, where a key file cannot get its mode.
+#[cfg(unix)]
 mod self_signed;
 mod suites;
 #[cfg(test)]
@@ -39,6 +41,7 @@ pub use memory::{check, check_client, client_config};
 pub use reload::{Tls, TlsState};
 pub use rustls::ClientConfig;
 pub use rustls_pki_types::ServerName;
+#[cfg(unix)]
 pub use self_signed::self_signed_pair;
 pub use suites::Version;
 pub use tokio_rustls::server::TlsStream;

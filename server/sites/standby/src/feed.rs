@@ -325,7 +325,7 @@ impl Standby {
     ) -> Result<(), Interruption> {
         if !entries.is_empty() {
             // A delayed standby can fill its disk. It stops before, and keeps serving.
-            follower::check_disk(&self.log.folder, 0)?;
+            datadir::check_disk(&self.log.folder, 0)?;
         }
         self.log
             .append(entries)

@@ -27,7 +27,7 @@ impl Remote {
     /// # Errors
     /// A flag or a file that it names is unusable.
     pub fn new(site: &Site) -> anyhow::Result<Self> {
-        let connect = |remote| Members::new(&follower::with_password(remote, "--cairn-remote")?);
+        let connect = |remote| Members::new(&datadir::with_password(remote, "--cairn-remote")?);
         let members = site.remote.as_ref().map(connect).transpose();
         let location = site.archive.as_deref().map(str::parse).transpose();
         let keys = site.archive_keys.iter().map(|path| Key::read(path));

@@ -5,8 +5,9 @@ use std::{fs, path::Path, sync::Arc};
 
 use anyhow::{Context, ensure};
 use config::Config;
-use datadir::{DataPaths, create_private_folder, folder_of, has_data, sync_folder};
-use follower::{ignore_missing, staged};
+use datadir::{
+    DataPaths, create_private_folder, folder_of, has_data, ignore_missing, staged, sync_folder,
+};
 use proto::{
     cairnpb::{FirstMember, Fork},
     raftpb::HardState,

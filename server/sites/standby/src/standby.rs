@@ -127,7 +127,7 @@ impl Standby {
             paths.log.display()
         );
         // A failure because of --wal-dir must come now, and not in a promotion.
-        follower::prepare_log_folder(&paths.log)?;
+        datadir::prepare_log_folder(&paths.log)?;
         received::delete_received_in(&paths.snapshot_folder(), u64::MAX)
             .context("could not remove an interrupted download")?;
         Ok((

@@ -7,6 +7,7 @@
 //!
 //! Start reading in `paths.rs`, then `database.rs`.
 
+mod copy;
 pub mod database;
 pub mod engine_files;
 mod etcd;
@@ -17,6 +18,7 @@ mod paths;
 pub mod received;
 mod received_file;
 
+pub use copy::{check_disk, ignore_missing, prepare_log_folder, staged, with_password};
 pub use etcd::{complete_state, write_snap};
 pub use folders::{create_private_folder, folder_of, free_bytes, sync_folder, write_synced};
 pub use identity::{read_identity, read_small_file};

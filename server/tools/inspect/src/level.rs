@@ -2,12 +2,9 @@
 
 use anyhow::Result;
 use bytes::Bytes;
-use proto::{etcdserverpb::RangeRequest, keys, mvccpb::KeyValue};
+use proto::{etcdserverpb::RangeRequest, keys, keys::next_key, mvccpb::KeyValue};
 
-use crate::{
-    Span, State,
-    store::{PageTooLarge, next_key},
-};
+use crate::{Span, State, store::PageTooLarge};
 
 /// The number of keys that are read at once. Few, because the first may already lead into a large folder.
 const PAGE_KEYS: i64 = 64;

@@ -8,6 +8,7 @@ use futures::stream::BoxStream;
 use proto::{
     etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse},
     keys,
+    keys::next_key,
     mvccpb::{Event, KeyValue},
 };
 use tonic::async_trait;
@@ -243,9 +244,4 @@ impl Pages {
 /// The size of one version of a key: its name and its value.
 pub(crate) fn bytes_of(kv: &KeyValue) -> usize {
     kv.key.len() + kv.value.len()
-}
-
-/// The smallest key that is greater than `key`.
-pub(crate) fn next_key(key: &[u8]) -> Bytes {
-    [key, b"\0"].concat().into()
 }

@@ -1,7 +1,10 @@
 //! What a user may read and write: the permissions of all its roles as ranges of keys.
 
 use bytes::Bytes;
-use proto::authpb::{Permission, permission::Type};
+use proto::{
+    authpb::{Permission, permission::Type},
+    keys::next_key,
+};
 
 use super::tree::Tree;
 
@@ -134,11 +137,6 @@ fn range_of(permission: &Permission) -> (Bytes, Option<Bytes>) {
         _ => Some(permission.range_end.clone()),
     };
     (permission.key.clone(), end)
-}
-
-/// The first key after `key`.
-fn next_key(key: &[u8]) -> Bytes {
-    [key, b"\0".as_slice()].concat().into()
 }
 
 #[cfg(test)]

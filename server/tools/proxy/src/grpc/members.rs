@@ -14,21 +14,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-use address::{DialOptions, Url, request_uri, server_name, set_host_header};
+use address::{DialOptions, Url, request_uri, set_host_header};
 use arc_swap::ArcSwap;
+use connector::Connector;
 use http::{
     HeaderMap, HeaderValue, Request, Response, Uri,
     uri::{self, Authority, PathAndQuery, Scheme},
 };
 use hyper::body::Incoming;
-use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
 use hyper_util::{
     client::legacy::Client,
-    rt::{TokioExecutor, TokioIo, TokioTimer},
+    rt::{TokioExecutor, TokioTimer},
 };
 use parking_lot::Mutex;
-use tls::{ServerName, Tls};
-use tokio::{sync::Semaphore, time::timeout};
+use tls::Tls;
+use tokio::sync::Semaphore;
 use tonic::{Status, body::Body, metadata::MetadataValue};
 use tower_service::Service;
 use tracing::{error, warn};
@@ -187,10 +187,10 @@ impl Members {
             .http2_keep_alive_interval(keepalive.map(|time| time.max(MIN_KEEPALIVE)))
             .http2_keep_alive_timeout(options.keepalive_timeout)
             .http2_keep_alive_while_idle(options.keepalive_while_idle)
-            .build(Connector::new(Arc::clone(&options.tls), b"h2"));
+            .build(connector_for(b"h2", &options.tls));
         let http_client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
-            .build(Connector::new(Arc::clone(&options.tls), b"http/1.1"));
+            .build(connector_for(b"http/1.1", &options.tls));
         // Letters and digits are always a valid header value.
         let id = HeaderValue::from_str(&format!("{:x}", rand::random::<u64>()));
         Ok(Self(Arc::new(Inner {
@@ -418,60 +418,16 @@ fn broken_connection_status(error: &dyn Error) -> Status {
     Status::unavailable(format!("error reading from server: {}", root_cause(error)))
 }
 
-/// Opens plain or TLS connections. Each TLS connection uses the certificates that are current at that time.
-#[derive(Clone)]
-struct Connector {
-    tcp_connector: address::Connector,
-    tls: Arc<Tls>,
-    /// The ALPN protocol, which servers require.
-    alpn_protocol: &'static [u8],
-}
-
-impl Connector {
-    fn new(tls: Arc<Tls>, alpn_protocol: &'static [u8]) -> Self {
-        let tcp_connector = address::Connector::new(DialOptions {
+/// A connector that asks for `protocol` with ALPN, which servers require.
+fn connector_for(protocol: &'static [u8], tls: &Arc<Tls>) -> Connector {
+    Connector {
+        plain: address::Connector::new(DialOptions {
             timeout: CONNECT_TIMEOUT,
             source_address: None,
             write_timeout: None,
-        });
-        Self {
-            tcp_connector,
-            tls,
-            alpn_protocol,
-        }
-    }
-}
-
-impl Service<Uri> for Connector {
-    type Response = MaybeHttpsStream<TokioIo<address::Stream>>;
-    type Error = Box<dyn Error + Send + Sync>;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Self::Error>> + Send>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.tcp_connector.poll_ready(context)
-    }
-
-    fn call(&mut self, uri: Uri) -> Self::Future {
-        let mut tcp_connector = self.tcp_connector.clone();
-        if uri.scheme() != Some(&Scheme::HTTPS) {
-            return Box::pin(
-                async move { Ok(MaybeHttpsStream::Http(tcp_connector.call(uri).await?)) },
-            );
-        }
-        let config = self.tls.client_config();
-        let alpn_protocol = self.alpn_protocol;
-        Box::pin(async move {
-            let mut config = (*config?).clone();
-            config.alpn_protocols = vec![alpn_protocol.to_vec()];
-            let resolve_name = |uri: &Uri| ServerName::try_from(server_name(uri));
-            let force_https = true;
-            let connecting =
-                HttpsConnector::new(tcp_connector, config, force_https, Arc::new(resolve_name))
-                    .call(uri);
-            match timeout(CONNECT_TIMEOUT, tls::with_go_errors(connecting)).await {
-                Ok(connected) => connected,
-                Err(_) => Err("the TLS handshake took too long".into()),
-            }
-        })
+        }),
+        tls: Arc::clone(tls),
+        protocol: Some(protocol),
+        handshake_timeout: CONNECT_TIMEOUT,
     }
 }

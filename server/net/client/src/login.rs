@@ -1,0 +1,133 @@
+//! A user's auth token, and when it is replaced.
+
+use config::{Client, Credentials};
+use parking_lot::Mutex;
+use proto::{
+    errors::{AUTH_NOT_ENABLED, INVALID_TOKEN, needs_login},
+    etcdserverpb::{AuthenticateRequest, auth_client::AuthClient},
+};
+use tonic::{
+    Request, Status,
+    metadata::{Ascii, MetadataValue},
+    transport::Channel,
+};
+
+/// An auth token, as requests carry it.
+pub type Token = MetadataValue<Ascii>;
+
+/// An etcd user, and its current auth token.
+pub struct Login {
+    /// The name and password. `None` if only a token was configured, which then cannot be replaced when it expires.
+    credentials: Option<(String, String)>,
+    /// Whether requests continue without a token while the store has authentication disabled.
+    allows_disabled_auth: bool,
+    token: Mutex<Option<Token>>,
+}
+
+impl Login {
+    /// The user that the client flags name, if they name one.
+    ///
+    /// # Errors
+    /// The token cannot be sent as metadata.
+    pub fn from_settings(settings: &Client) -> anyhow::Result<Option<Self>> {
+        Ok(match settings.credentials.clone() {
+            Some(Credentials::Password { name, password }) => {
+                Some(Self::of_program(name, password))
+            }
+            Some(Credentials::Token(token)) => Some(Self::of_token(token.parse()?)),
+            None => None,
+        })
+    }
+
+    /// The user of the program itself. While the store has authentication disabled, requests are sent without a token.
+    pub fn of_program(name: String, password: String) -> Self {
+        Self {
+            allows_disabled_auth: true,
+            ..Self::for_caller(name, password)
+        }
+    }
+
+    /// A token that the program was given for its own user.
+    pub fn of_token(token: MetadataValue<Ascii>) -> Self {
+        Self {
+            credentials: None,
+            allows_disabled_auth: false,
+            token: Mutex::new(Some(token)),
+        }
+    }
+
+    /// A caller's user. A store with authentication disabled cannot check the password, so the login fails there.
+    pub fn for_caller(name: String, password: String) -> Self {
+        Self {
+            credentials: Some((name, password)),
+            allows_disabled_auth: false,
+            token: Mutex::default(),
+        }
+    }
+
+    /// The configured token, or that of the last login.
+    pub(crate) fn token(&self) -> Option<Token> {
+        self.token.lock().clone()
+    }
+
+    pub(crate) fn has_password(&self) -> bool {
+        self.credentials.is_some()
+    }
+
+    /// Logs in with the request that `to_request` makes, and caches the token. Returns `None` if the login is optional
+    /// and authentication is disabled.
+    ///
+    /// # Errors
+    /// There is no password, or the call fails.
+    pub async fn fetch_token(
+        &self,
+        channel: Channel,
+        to_request: fn(AuthenticateRequest) -> Request<AuthenticateRequest>,
+    ) -> Result<Option<Token>, Status> {
+        let Some((name, password)) = self.credentials.clone() else {
+            return Err(Status::unauthenticated(INVALID_TOKEN));
+        };
+        let request = to_request(AuthenticateRequest { name, password });
+        let token = match AuthClient::new(channel).authenticate(request).await {
+            Ok(response) => {
+                let token = response.into_inner().token.parse();
+                Some(token.map_err(|_| Status::data_loss("the auth token is not ASCII"))?)
+            }
+            Err(status)
+                if self.allows_disabled_auth && status.message().contains(AUTH_NOT_ENABLED) =>
+            {
+                None
+            }
+            Err(status) => return Err(status),
+        };
+        self.token.lock().clone_from(&token);
+        Ok(token)
+    }
+
+    /// Makes a call with the cached token. If that is missing or stale, awaits `new_token` and calls with its result.
+    ///
+    /// # Errors
+    /// The login or the last call fails.
+    pub async fn call<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        new_token: impl Future<Output = Result<Option<Token>, Status>>,
+        call: impl Fn(Option<Token>) -> F,
+    ) -> Result<T, Status> {
+        if let Some(token) = self.token() {
+            match call(Some(token)).await {
+                Err(status) if needs_login(status.message()) => {}
+                response => return response,
+            }
+        }
+        call(new_token.await?).await
+    }
+}
+
+/// A request that carries the token, if there is one.
+pub fn with_token<T>(token: Option<Token>, request: T) -> Request<T> {
+    let mut request = Request::new(request);
+    if let Some(token) = token {
+        request.metadata_mut().insert("token", token);
+    }
+    request
+}
