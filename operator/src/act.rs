@@ -82,49 +82,12 @@ impl<E: Etcd> Executor<'_, E> {
 
         // Some futures are boxed, so that the future of this function stays small.
         match step {
-            Step::CreatePeerService
-            | Step::ApplyPeerService
-            | Step::CreateClientService
-            | Step::ApplyClientService
-            | Step::CreateBudget(_)
-            | Step::ApplyBudget(_)
-            | Step::DeleteBudget(_)
-            | Step::CreateNetworkPolicy
-            | Step::ApplyNetworkPolicy
-            | Step::DeleteNetworkPolicy(_) => {
-                self.change_shared_object(observed, &desired, step).await
-            }
-            Step::Hold(_) | Step::WriteRecord { .. } | Step::DeleteRecord { .. } => {
-                self.change_record(observed, &desired, step).await
-            }
-            Step::CreateSet(_)
-            | Step::ReplaceSet { .. }
-            | Step::ServeSet { .. }
-            | Step::UnserveSet { .. }
-            | Step::ScaleSet { .. }
-            | Step::DeleteSet { .. } => self.change_stateful_set(observed, &desired, step).await,
-            Step::Announce { .. }
-            | Step::ServePod { .. }
-            | Step::UnservePod { .. }
-            | Step::EvictPod { .. }
-            | Step::DeletePod { .. } => self.change_pod(observed, step).await,
-            Step::CreateVolume(_)
-            | Step::NoteCluster { .. }
-            | Step::AdoptVolume { .. }
-            | Step::GrowVolume { .. }
-            | Step::OwnVolume { .. }
-            | Step::RetireVolume { .. }
-            | Step::DeleteVolume { .. } => self.change_data_volume(observed, &desired, step).await,
-            Step::AddLearner(_)
-            | Step::Promote { .. }
-            | Step::MoveMember { .. }
-            | Step::RemoveMember { .. }
-            | Step::MoveLeader { .. }
-            | Step::Compact(_)
-            | Step::Defragment { .. }
-            | Step::Disarm(_)
-            | Step::Downgrade(_)
-            | Step::Site(_) => self.change_etcd(observed, step).await,
+            Step::Shared(step) => self.change_shared_object(observed, &desired, step).await,
+            Step::Record(step) => self.change_record(observed, &desired, step).await,
+            Step::Set(step) => self.change_stateful_set(observed, &desired, step).await,
+            Step::Pod(step) => self.change_pod(observed, step).await,
+            Step::Volume(step) => self.change_data_volume(observed, &desired, step).await,
+            Step::Etcd(step) => self.change_etcd(observed, step).await,
             Step::Wal(member, step) => {
                 Box::pin(self.change_wal_volume(observed, &desired, *member, step)).await
             }

@@ -14,10 +14,7 @@ use mtls::{
     login::RootChannel,
 };
 use planner::{
-    etcd::{
-        Alarm, AlarmKind, Entry, Hash, Hashes, LAST_ENTRY, Member, SnapshotRoom, StatusReport,
-        USER_EMPTY_ERROR,
-    },
+    etcd::{Alarm, AlarmKind, Entry, Hash, Hashes, LAST_ENTRY, Member, SnapshotRoom, StatusReport},
     pki::PresentedCertificates,
     versions,
 };
@@ -437,7 +434,7 @@ impl Etcd for Grpc {
             Ok(response) => Ok(response.into_inner().enabled),
             // These errors occur only when authentication is enabled.
             Err(error)
-                if [USER_EMPTY_ERROR, PERMISSION_DENIED_ERROR]
+                if [proto::errors::USER_EMPTY, PERMISSION_DENIED_ERROR]
                     .iter()
                     .any(|text| error.contains(text)) =>
             {

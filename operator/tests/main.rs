@@ -7,6 +7,5 @@ mod calls;
 mod cli;
 mod handshakes;
 mod model;
-mod planner;
 mod plugin;
 mod start;

@@ -11,8 +11,11 @@ use futures::{FutureExt, future::BoxFuture};
 use http::{HeaderValue, Request, Response};
 use http_body_util::{BodyExt, Full};
 use parking_lot::Mutex;
-use planner::{access::store::Password, etcd::USER_EMPTY_ERROR};
-use proto::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient};
+use planner::access::store::Password;
+use proto::{
+    errors::{USER_EMPTY, needs_login},
+    etcdserverpb::{AuthenticateRequest, auth_client::AuthClient},
+};
 use tonic::{
     Status,
     body::Body,
@@ -24,12 +27,6 @@ use crate::connect::ROOT;
 
 /// The header of a token.
 const TOKEN: &str = "token";
-/// Parts of etcd's errors after which a new token helps.
-const LOGIN_ERRORS: [&str; 3] = [
-    USER_EMPTY_ERROR,
-    "invalid auth token",
-    "revision of auth store is old",
-];
 /// Timeout of a login at one member.
 pub(crate) const LOGIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of clusters whose tokens are kept.
@@ -130,17 +127,13 @@ async fn send_with_token(
     let response = send(known).await?;
     // A call that fails before its first message has its status in the headers.
     let error = Status::from_header_map(response.headers());
-    if !error.is_some_and(|error| {
-        LOGIN_ERRORS
-            .iter()
-            .any(|text| error.message().contains(text))
-    }) {
+    if !error.is_some_and(|error| needs_login(error.message())) {
         return Ok(response);
     }
     match login.renew_token().await {
         Ok(token) => send(Some(token)).await,
         Err(error) => {
-            let message = format!("{USER_EMPTY_ERROR}, and the login of root has failed: {error}");
+            let message = format!("{USER_EMPTY}, and the login of root has failed: {error}");
             Ok(Status::unauthenticated(message).into_http())
         }
     }

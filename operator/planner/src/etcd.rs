@@ -100,9 +100,6 @@ pub struct Member {
 /// Part of the error in a member's status while an alarm is active.
 pub const ALARM_ERROR_MARKER: &str = "alarm:";
 
-/// etcd's error for a request without a user while authentication is enabled.
-pub const USER_EMPTY_ERROR: &str = "user name is empty";
-
 /// An active alarm. While one is active, all members of the cluster refuse writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Alarm {

@@ -2,7 +2,7 @@
 //!
 //! Each reconciliation evaluates [`RULES`] in order. The first rule that decides wins, and its one step is executed.
 //! The reasons for the order are documented beside each rule, and nowhere else. Each rule has a truth table in
-//! `operator/tests/planner/rules.rs`.
+//! `operator/planner/tests/planner/rules.rs`.
 //!
 //! Invariants:
 //!
@@ -104,7 +104,7 @@ pub use self::{
     leave::departing_members,
     migration::is_cutting_over,
     recover::{hash_recovery_request, recovery_message},
-    step::{Step, WalStep},
+    step::{EtcdStep, PodStep, RecordStep, SetStep, SharedStep, Step, VolumeStep, WalStep},
 };
 
 /// The next step and the status to report.

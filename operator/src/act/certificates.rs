@@ -83,12 +83,17 @@ fn issuer(observed: &Observed, side: Side) -> Result<&Issuer, Error> {
 
 impl<E: Etcd> Executor<'_, E> {
     /// Executes one step.
+    #[expect(
+        clippy::too_many_lines,
+        reason = "in one match, the compiler checks that each step has an arm"
+    )]
     pub(crate) async fn execute_certificate_step(
         &self,
         observed: &Observed,
         desired: &Desired<'_>,
         step: &Step,
     ) -> Result<Outcome, Error> {
+        let names = &observed.names;
         match step {
             Step::CreateCa {
                 side,
@@ -159,19 +164,6 @@ impl<E: Etcd> Executor<'_, E> {
                 )
                 .await
             }
-            other => self.distribute_certificates(observed, desired, other).await,
-        }
-    }
-
-    /// Executes the steps for the CA bundles, the client Secrets and the pods' annotations, and all deletions.
-    async fn distribute_certificates(
-        &self,
-        observed: &Observed,
-        desired: &Desired<'_>,
-        step: &Step,
-    ) -> Result<Outcome, Error> {
-        let names = &observed.names;
-        match step {
             Step::WriteCaBundles { replaces, trust } => match replaces {
                 None => self.create(observed, desired.ca_config_map(trust)?).await,
                 Some(preconditions) => {
@@ -254,8 +246,6 @@ impl<E: Etcd> Executor<'_, E> {
                 self.delete::<ConfigMap>(observed, &names.ca_config_map(), trust)
                     .await
             }
-            // Not reached: `execute_certificate_step` handles all other steps itself.
-            _ => Ok(Outcome::NotYet),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::future::Future;
 
-use planner::{names::DEFRAGMENTED, observed::Observed, plan::Step};
+use planner::{names::DEFRAGMENTED, observed::Observed, plan::EtcdStep};
 use serde_json::json;
 
 use crate::{
@@ -16,26 +16,26 @@ impl<E: Etcd> Executor<'_, E> {
     pub(super) async fn change_etcd(
         &self,
         observed: &Observed,
-        step: &Step,
+        step: &EtcdStep,
     ) -> Result<Outcome, Error> {
         let excluded_member = None;
         let voters = observed.voter_addresses(excluded_member);
         match step {
-            Step::AddLearner(member) => {
+            EtcdStep::AddLearner(member) => {
                 let url = observed.names.peer_url(*member);
                 let call = self.etcd.add_learner(&voters, &url);
                 self.call_etcd("add the member as a learner", call).await
             }
-            Step::Promote { id, .. } => {
+            EtcdStep::Promote { id, .. } => {
                 let call = self.etcd.promote(&voters, *id);
                 self.call_etcd("promote the learner", call).await
             }
-            Step::MoveMember { member, id } => {
+            EtcdStep::MoveMember { member, id } => {
                 let url = observed.names.desired_peer_url(*member);
                 let call = self.etcd.update_peer_url(&voters, *id, &url);
                 self.call_etcd("update the member's peer URL", call).await
             }
-            Step::RemoveMember { member, id } => {
+            EtcdStep::RemoveMember { member, id } => {
                 // The removed member is not asked, because it may stop before it responds.
                 let excluded_member = Some(*member);
                 let other_voters = observed.voter_addresses(excluded_member);
@@ -43,33 +43,31 @@ impl<E: Etcd> Executor<'_, E> {
                 self.call_etcd("remove the member from etcd's member list", call)
                     .await
             }
-            Step::MoveLeader { leader, to, .. } => {
+            EtcdStep::MoveLeader { leader, to, .. } => {
                 let call = self.etcd.move_leader(leader, *to);
                 self.call_etcd("transfer leadership", call).await
             }
-            Step::Compact(revision) => {
+            EtcdStep::Compact(revision) => {
                 let call = self.etcd.compact(&voters, *revision);
                 self.call_etcd("compact the history", call).await
             }
-            Step::Defragment {
+            EtcdStep::Defragment {
                 member,
                 address,
                 volume,
             } => self.defragment(observed, *member, address, volume).await,
-            Step::Disarm(alarm) => {
+            EtcdStep::Disarm(alarm) => {
                 let call = self.etcd.disarm(&voters, *alarm);
                 self.call_etcd("disarm the alarm", call).await
             }
-            Step::Downgrade(version) => {
+            EtcdStep::Downgrade(version) => {
                 let call = self.etcd.downgrade(&voters, version.as_deref());
                 self.call_etcd("enable or cancel the downgrade", call).await
             }
-            Step::Site(step) => {
+            EtcdStep::Site(step) => {
                 let call = Box::pin(self.etcd.change_site(&step.address, step.change.clone()));
                 self.call_etcd("change the role of the site", call).await
             }
-            // Not reached: `execute_step` passes no other step to this function.
-            _ => Ok(Outcome::NotYet),
         }
     }
 

@@ -13,7 +13,7 @@ use planner::{
     desired::Desired,
     names::{CLUSTER, CLUSTER_UID, MEMBER, Names, RECORD, SERVING_LABEL, TEMPLATE_SINCE},
     observed::Observed,
-    plan::{Facts, Step, departing_members, new_record},
+    plan::{Facts, PodStep, RecordStep, SetStep, departing_members, new_record},
 };
 use serde_json::{Value, json};
 
@@ -27,16 +27,16 @@ impl<E: Etcd> Executor<'_, E> {
         &self,
         observed: &Observed,
         desired: &Desired<'_>,
-        step: &Step,
+        step: &RecordStep,
     ) -> Result<Outcome, Error> {
         match step {
-            Step::Hold(member) => {
+            RecordStep::Hold(member) => {
                 // A record with the action `hold` makes the member wait. It is not tied to a pod or a PVC.
                 let hold = new_record(&Facts::of(observed), *member, Action::Hold, None);
                 self.create(observed, desired.record(*member, &hold, None, None)?)
                     .await
             }
-            Step::WriteRecord {
+            RecordStep::WriteRecord {
                 member,
                 record,
                 volume_uid,
@@ -52,12 +52,10 @@ impl<E: Etcd> Executor<'_, E> {
                     None => self.create(observed, config_map).await,
                 }
             }
-            Step::DeleteRecord { member, record } => {
+            RecordStep::DeleteRecord { member, record } => {
                 self.delete::<ConfigMap>(observed, &observed.names.member(*member), record)
                     .await
             }
-            // Not reached: `execute_step` passes no other step to this function.
-            _ => Ok(Outcome::NotYet),
         }
     }
 
@@ -66,16 +64,16 @@ impl<E: Etcd> Executor<'_, E> {
         &self,
         observed: &Observed,
         desired: &Desired<'_>,
-        step: &Step,
+        step: &SetStep,
     ) -> Result<Outcome, Error> {
         match step {
-            Step::CreateSet(member) => {
+            SetStep::CreateSet(member) => {
                 let serving = false;
                 let stopped = observed.should_stop(*member);
                 let set = build_stateful_set(observed, desired, *member, serving, stopped)?;
                 self.create(observed, set).await
             }
-            Step::ReplaceSet { member, set } => {
+            SetStep::ReplaceSet { member, set } => {
                 let old_set = observed
                     .members
                     .get(member)
@@ -88,15 +86,15 @@ impl<E: Etcd> Executor<'_, E> {
                 self.replace("change the StatefulSet", observed, &new_set)
                     .await
             }
-            Step::ServeSet { member, set } | Step::UnserveSet { member, set } => {
+            SetStep::ServeSet { member, set } | SetStep::UnserveSet { member, set } => {
                 // The client Service selects pods by this label. `None` becomes null, which removes the label.
-                let serving = matches!(step, Step::ServeSet { .. }).then_some("true");
+                let serving = matches!(step, SetStep::ServeSet { .. }).then_some("true");
                 let template = json!({ "metadata": { "labels": { SERVING_LABEL: serving } } });
                 let change = with_preconditions(set, json!({ "spec": { "template": template } }));
                 self.patch_stateful_set("label the pod template", observed, *member, change)
                     .await
             }
-            Step::ScaleSet {
+            SetStep::ScaleSet {
                 member,
                 set,
                 stopped,
@@ -106,12 +104,10 @@ impl<E: Etcd> Executor<'_, E> {
                 self.patch_stateful_set("scale the StatefulSet", observed, *member, change)
                     .await
             }
-            Step::DeleteSet { member, set } => {
+            SetStep::DeleteSet { member, set } => {
                 self.delete::<StatefulSet>(observed, &observed.names.member(*member), set)
                     .await
             }
-            // Not reached: `execute_step` passes no other step to this function.
-            _ => Ok(Outcome::NotYet),
         }
     }
 
@@ -130,11 +126,11 @@ impl<E: Etcd> Executor<'_, E> {
     pub(super) async fn change_pod(
         &self,
         observed: &Observed,
-        step: &Step,
+        step: &PodStep,
     ) -> Result<Outcome, Error> {
         let names = &observed.names;
         match step {
-            Step::Announce {
+            PodStep::Announce {
                 member,
                 record,
                 pod,
@@ -143,20 +139,20 @@ impl<E: Etcd> Executor<'_, E> {
                 self.annotate_pod(observed, *member, pod, json!({ RECORD: record }))
                     .await
             }
-            Step::ServePod { member, pod } | Step::UnservePod { member, pod } => {
+            PodStep::ServePod { member, pod } | PodStep::UnservePod { member, pod } => {
                 // The client Service selects pods by this label. `None` becomes null, which removes the label.
-                let serving = matches!(step, Step::ServePod { .. }).then_some("true");
+                let serving = matches!(step, PodStep::ServePod { .. }).then_some("true");
                 let change =
                     json!({ "metadata": { "uid": pod, "labels": { SERVING_LABEL: serving } } });
                 self.merge::<Pod>("label the pod", observed, &names.pod(*member), change)
                     .await
             }
-            Step::EvictPod { member, pod } => self.evict(observed, &names.pod(*member), pod).await,
-            Step::DeletePod { member, pod } => {
+            PodStep::EvictPod { member, pod } => {
+                self.evict(observed, &names.pod(*member), pod).await
+            }
+            PodStep::DeletePod { member, pod } => {
                 self.delete::<Pod>(observed, &names.pod(*member), pod).await
             }
-            // Not reached: `execute_step` passes no other step to this function.
-            _ => Ok(Outcome::NotYet),
         }
     }
 

@@ -9,7 +9,7 @@ use planner::{
     common::{Common, Relabel},
     desired::Desired,
     observed::Observed,
-    plan::Step,
+    plan::SharedStep,
 };
 use serde_json::{Value, json};
 
@@ -26,38 +26,38 @@ impl<E: Etcd> Executor<'_, E> {
         &self,
         observed: &Observed,
         desired: &Desired<'_>,
-        step: &Step,
+        step: &SharedStep,
     ) -> Result<Outcome, Error> {
         match step {
-            Step::CreatePeerService => self.create(observed, desired.peer_service()?).await,
-            Step::ApplyPeerService => self.apply(observed, desired.peer_service()?).await,
-            Step::CreateClientService => {
+            SharedStep::CreatePeerService => self.create(observed, desired.peer_service()?).await,
+            SharedStep::ApplyPeerService => self.apply(observed, desired.peer_service()?).await,
+            SharedStep::CreateClientService => {
                 self.create(observed, desired.initial_client_service()?)
                     .await
             }
-            Step::ApplyClientService => self.apply(observed, desired.client_service()?).await,
-            Step::CreateBudget(min_available) => {
+            SharedStep::ApplyClientService => self.apply(observed, desired.client_service()?).await,
+            SharedStep::CreateBudget(min_available) => {
                 self.create(observed, desired.disruption_budget(*min_available)?)
                     .await
             }
-            Step::ApplyBudget(min_available) => {
+            SharedStep::ApplyBudget(min_available) => {
                 self.change_budget(observed, &desired.disruption_budget(*min_available)?)
                     .await
             }
-            Step::DeleteBudget(preconditions) => {
+            SharedStep::DeleteBudget(preconditions) => {
                 let name = observed.names.disruption_budget();
                 self.delete::<PodDisruptionBudget>(observed, &name, preconditions)
                     .await
             }
-            Step::CreateNetworkPolicy => self.create(observed, desired.network_policy()?).await,
-            Step::ApplyNetworkPolicy => self.apply(observed, desired.network_policy()?).await,
-            Step::DeleteNetworkPolicy(preconditions) => {
+            SharedStep::CreateNetworkPolicy => {
+                self.create(observed, desired.network_policy()?).await
+            }
+            SharedStep::ApplyNetworkPolicy => self.apply(observed, desired.network_policy()?).await,
+            SharedStep::DeleteNetworkPolicy(preconditions) => {
                 let name = observed.names.network_policy();
                 self.delete::<NetworkPolicy>(observed, &name, preconditions)
                     .await
             }
-            // Not reached: `execute_step` passes no other step to this function.
-            _ => Ok(Outcome::NotYet),
         }
     }
 

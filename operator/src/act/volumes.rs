@@ -12,7 +12,7 @@ use planner::{
         SIZE_ANNOTATION, TLS_MODE_ANNOTATION,
     },
     observed::Observed,
-    plan::{Step, WalStep},
+    plan::{VolumeStep, WalStep},
 };
 use serde_json::{Value, json};
 
@@ -26,12 +26,14 @@ impl<E: Etcd> Executor<'_, E> {
         &self,
         observed: &Observed,
         desired: &Desired<'_>,
-        step: &Step,
+        step: &VolumeStep,
     ) -> Result<Outcome, Error> {
         let names = &observed.names;
         match step {
-            Step::CreateVolume(member) => self.create(observed, desired.data_pvc(*member)?).await,
-            Step::NoteCluster {
+            VolumeStep::CreateVolume(member) => {
+                self.create(observed, desired.data_pvc(*member)?).await
+            }
+            VolumeStep::NoteCluster {
                 member,
                 cluster_id,
                 volume,
@@ -42,7 +44,7 @@ impl<E: Etcd> Executor<'_, E> {
                 self.annotate_pvc(action, observed, *member, volume, annotations)
                     .await
             }
-            Step::AdoptVolume {
+            VolumeStep::AdoptVolume {
                 name,
                 identity,
                 volume,
@@ -55,12 +57,12 @@ impl<E: Etcd> Executor<'_, E> {
                 self.merge::<PersistentVolumeClaim>("adopt the PVC", observed, name, change)
                     .await
             }
-            Step::GrowVolume { member, volume } => {
+            VolumeStep::GrowVolume { member, volume } => {
                 let change = expansion_patch(&observed.spec.storage.size, observed.now, volume);
                 self.patch_pvc("expand the PVC", observed, *member, change)
                     .await
             }
-            Step::OwnVolume {
+            VolumeStep::OwnVolume {
                 member,
                 owned,
                 volume,
@@ -81,18 +83,16 @@ impl<E: Etcd> Executor<'_, E> {
                 )
                 .await
             }
-            Step::RetireVolume { member, volume, by } => {
+            VolumeStep::RetireVolume { member, volume, by } => {
                 let annotations = json!({ RETIRED: observed.now.to_string(), RETIRED_BY: by });
                 let action = "mark the PVC as retired";
                 self.annotate_pvc(action, observed, *member, volume, annotations)
                     .await
             }
-            Step::DeleteVolume { member, volume } => {
+            VolumeStep::DeleteVolume { member, volume } => {
                 self.delete::<PersistentVolumeClaim>(observed, &names.member(*member), volume)
                     .await
             }
-            // Not reached: `execute_step` passes no other step to this function.
-            _ => Ok(Outcome::NotYet),
         }
     }
 

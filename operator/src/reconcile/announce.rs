@@ -9,7 +9,7 @@ use planner::{
     event::EventType,
     migration::{Step as MigrationStep, helm_advice},
     observed::{Observed, pod::OUT_OF_MEMORY},
-    plan::{Step, recovery_message},
+    plan::{EtcdStep, PodStep, SetStep, Step, VolumeStep, recovery_message},
 };
 
 use crate::etcd::Etcd;
@@ -316,24 +316,29 @@ impl<E: Etcd> Context<E> {
         }
 
         let (reason, action, number, description) = match step {
-            Step::CreateSet(number) => ("MemberCreated", "Create", *number, "creating its pod"),
-            Step::AddLearner(number) => ("MemberAdded", "Grow", *number, "it joins as a learner"),
-            Step::Promote { member, .. } => {
+            Step::Set(SetStep::CreateSet(number)) => {
+                ("MemberCreated", "Create", *number, "creating its pod")
+            }
+            Step::Etcd(EtcdStep::AddLearner(number)) => {
+                ("MemberAdded", "Grow", *number, "it joins as a learner")
+            }
+            Step::Etcd(EtcdStep::Promote { member, .. }) => {
                 ("MemberPromoted", "Grow", *member, "promoted to a voter")
             }
-            Step::RemoveMember { member, .. } => (
+            Step::Etcd(EtcdStep::RemoveMember { member, .. }) => (
                 "MemberRemoved",
                 "Remove",
                 *member,
                 "removed from etcd's member list",
             ),
-            Step::EvictPod { member, .. } | Step::DeletePod { member, .. } => (
+            Step::Pod(PodStep::EvictPod { member, .. })
+            | Step::Pod(PodStep::DeletePod { member, .. }) => (
                 "MemberRestarted",
                 "Update",
                 *member,
                 "restarting it with the current spec",
             ),
-            Step::DeleteVolume { member, .. } => (
+            Step::Volume(VolumeStep::DeleteVolume { member, .. }) => (
                 "DiskDeleted",
                 "Remove",
                 *member,

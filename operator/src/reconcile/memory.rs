@@ -8,7 +8,7 @@ use planner::{
     desired::TemplateId,
     etcd::{Alarm, Hash},
     observed::{DeferredStep, Failure, Observed},
-    plan::Step,
+    plan::{EtcdStep, Step},
     time::backoff,
 };
 
@@ -99,7 +99,7 @@ impl ClusterState {
     /// Records a step that was not possible yet. That is not a failure.
     pub fn record_postponed(&mut self, step: &Step, now: Timestamp) {
         self.failure = None;
-        if matches!(step, Step::MoveLeader { .. }) {
+        if matches!(step, Step::Etcd(EtcdStep::MoveLeader { .. })) {
             // Back off the leadership transfer, so that other steps can proceed. There is no error to report.
             let (message, refusal_reason) = (String::new(), None);
             self.defer(step.key(), message, refusal_reason, now);

@@ -1,6 +1,6 @@
 //! Planners with deliberate bugs. The model must catch them, or it could not tell a good planner from a bad one.
 
-use planner::plan::{Step, plan};
+use planner::plan::{SharedStep, Step, plan};
 
 use crate::model::{
     scenario::{Action, PASSES_IN_5_MINUTES, create_cluster_with_replicas},
@@ -87,8 +87,12 @@ fn planner_with_too_small_pdb_is_caught() {
         }
         let mut plan = plan(&observed);
         plan.step = match plan.step {
-            Step::CreateBudget(min_available) => Step::CreateBudget(min_available - 1),
-            Step::ApplyBudget(min_available) => Step::ApplyBudget(min_available - 1),
+            Step::Shared(SharedStep::CreateBudget(min_available)) => {
+                Step::Shared(SharedStep::CreateBudget(min_available - 1))
+            }
+            Step::Shared(SharedStep::ApplyBudget(min_available)) => {
+                Step::Shared(SharedStep::ApplyBudget(min_available - 1))
+            }
             other => other,
         };
         plan

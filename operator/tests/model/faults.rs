@@ -59,7 +59,7 @@ const SAMPLE_SIZE: usize = 4;
 pub enum FaultCoverage {
     /// `none`: no faults, and tests that vary the time of an event try fewer delays.
     None,
-    /// Unset: a sample of the faults.
+    /// Unset: a sample of the faults, which `CAIRN_SEED` chooses.
     Sample,
     /// `all`, as in `make operator-faults`.
     All,
@@ -114,7 +114,8 @@ pub fn assert_survives_faults(name: &str, scenario: &Scenario, fault_points: Fau
     );
 
     let mut known_states = KnownStates::new(&checkpoints);
-    for (checkpoint, fault) in faults.iter().step_by(stride) {
+    let first = e2e::setting("CAIRN_SEED", 0) as usize % stride;
+    for (checkpoint, fault) in faults.iter().skip(first).step_by(stride) {
         let mut is_new_state = |sim: &Simulation, position| known_states.is_new(sim, position);
         let result = paused_clock_runtime().block_on(async {
             let mut sim = Simulation::with_fault(checkpoint, *fault);

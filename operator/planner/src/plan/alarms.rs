@@ -17,7 +17,9 @@ use crate::{
     time::saturating_add,
 };
 
-use super::{Facts, Step, Verdict, defrag::defragment_step, leadership::transfer_leadership};
+use super::{
+    EtcdStep, Facts, Step, Verdict, defrag::defragment_step, leadership::transfer_leadership,
+};
 
 /// The alarm is disarmed when all databases are below this percentage of the quota.
 const DISARM_BELOW_PERCENT: u64 = 90;
@@ -56,7 +58,7 @@ fn clear_corrupt_alarm(facts: &Facts<'_>) -> Option<Verdict> {
     // Disarming is safe if a majority agrees. It is also safe with a single voter, which was not found corrupt above.
     if facts.majority_hash().is_some() || facts.voters.len() == 1 {
         let message = "the remaining members have the same data: disarming the alarm";
-        let step = Step::Disarm(alarm);
+        let step = Step::Etcd(EtcdStep::Disarm(alarm));
         return Some(Verdict::working(step, "ClearingAlarms", message));
     }
     if facts.observed.is_hashing {
@@ -123,7 +125,7 @@ fn clear_no_space_alarm(
     match is_compacted {
         Some(true) => {}
         Some(false) => {
-            let step = Step::Compact(attempt.revision);
+            let step = Step::Etcd(EtcdStep::Compact(attempt.revision));
             return working(step, "compacting history, since there is no space");
         }
         None => {
@@ -164,7 +166,7 @@ fn clear_no_space_alarm(
     let first_disarmed_at = attempt.disarmed_at.get_or_insert(Time(observed.now));
     if observed.now < saturating_add(first_disarmed_at.0, DISARM_PERIOD) {
         working(
-            Step::Disarm(alarm),
+            Step::Etcd(EtcdStep::Disarm(alarm)),
             "there is space again: disarming the alarm",
         )
     } else {

@@ -5,7 +5,7 @@ use contract::Action;
 use crate::observed::member::ObservedMember;
 
 use super::{
-    Facts, Step, Verdict,
+    Facts, RecordStep, Step, Verdict,
     create::{create_objects, new_record, refuse_replaced_volume},
 };
 
@@ -78,7 +78,7 @@ pub(super) fn bootstrap(facts: &Facts<'_>, number: i64) -> Option<Verdict> {
     record.initial_cluster = format!("{member}={}", facts.observed.names.peer_url(number));
     record.token = facts.observed.names.token();
     working(
-        Step::WriteRecord {
+        Step::Record(RecordStep::WriteRecord {
             member: number,
             record,
             volume_uid: Some(volume.preconditions.uid.clone()),
@@ -86,7 +86,7 @@ pub(super) fn bootstrap(facts: &Facts<'_>, number: i64) -> Option<Verdict> {
                 .record
                 .as_ref()
                 .map(|record| record.preconditions.clone()),
-        },
+        }),
         "allowing its pod to bootstrap the cluster",
     )
 }

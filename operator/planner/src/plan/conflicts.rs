@@ -5,7 +5,7 @@ use crate::{
     observed::{Foreign, member::ObservedMember},
 };
 
-use super::{Facts, Step, Verdict, recover::may_have_data};
+use super::{Facts, Step, Verdict, VolumeStep, recover::may_have_data};
 
 /// The kinds of all objects of a cluster except its PVCs, for `kubectl delete`.
 const KINDS_TO_DELETE: &str =
@@ -125,11 +125,11 @@ fn adopt_volume(facts: &Facts<'_>) -> Option<Verdict> {
     if !pvc.cluster_id.iter().all(is_same_cluster) {
         return None;
     }
-    let step = Step::AdoptVolume {
+    let step = Step::Volume(VolumeStep::AdoptVolume {
         name: pvc.name.clone(),
         identity: pvc.identity.clone(),
         volume: pvc.preconditions.clone(),
-    };
+    });
     let message = format!("adopting the PVC {}", pvc.name);
     Some(Verdict::working(step, "Adopting", message))
 }

@@ -6,7 +6,7 @@ use sha2::{Digest, Sha256};
 use crate::observed::member::ObservedMember;
 
 use super::{
-    Facts, Step, Verdict, hex,
+    Facts, RecordStep, SetStep, Step, Verdict, VolumeStep, hex,
     storage::{MemberPvc, sizes_too_small},
     wal,
 };
@@ -30,17 +30,17 @@ pub(super) fn create_objects(facts: &Facts<'_>, number: i64) -> Option<Step> {
     let Some(record) = member.bootstrap_record() else {
         return Some(match &member.record {
             // A record with the action `hold` keeps the server from starting until the operator allows it.
-            None => Step::Hold(number),
-            Some(unreadable) => Step::WriteRecord {
+            None => Step::Record(RecordStep::Hold(number)),
+            Some(unreadable) => Step::Record(RecordStep::WriteRecord {
                 member: number,
                 record: new_record(facts, number, Action::Hold, None),
                 volume_uid: None,
                 replaces: Some(unreadable.preconditions.clone()),
-            },
+            }),
         });
     };
     Some(match &member.volume {
-        None if record.action == Action::Hold => Step::CreateVolume(number),
+        None if record.action == Action::Hold => Step::Volume(VolumeStep::CreateVolume(number)),
         // The member's volume is lost, and must not be replaced by an empty one.
         None => Step::Wait,
         // A Pending PVC is being recreated. The new one needs the same name, so the old one must be gone first.
@@ -51,7 +51,7 @@ pub(super) fn create_objects(facts: &Facts<'_>, number: i64) -> Option<Step> {
             Some(step) => step,
             // The rule MaintainCertificates issues the member's certificates as soon as a CA can sign them.
             None if !facts.has_certificates(number) => Step::Wait,
-            None => Step::CreateSet(number),
+            None => Step::Set(SetStep::CreateSet(number)),
         },
     })
 }
@@ -73,10 +73,10 @@ fn recreate_pending_volume(
     let pvc = MemberPvc::of_member(facts, member, volume).find(is_outdated)?;
     Some(match &observed_member.stateful_set {
         Some(set) if set.deleting => Step::Wait,
-        Some(set) => Step::DeleteSet {
+        Some(set) => Step::Set(SetStep::DeleteSet {
             member,
             set: set.preconditions.clone(),
-        },
+        }),
         None if pvc.volume.deleting => Step::Wait,
         None => pvc.delete_step(),
     })

@@ -4,7 +4,7 @@
 use crate::message::ConditionReason;
 
 use super::{
-    Facts, Step, Verdict, WalStep, certificates,
+    Facts, SetStep, SharedStep, Step, Verdict, VolumeStep, WalStep, certificates,
     member_objects::missing_stateful_set_steps,
     retention::expired_volume_steps,
     shared_objects::shared_object_steps,
@@ -39,19 +39,21 @@ pub(super) fn report_refusal(facts: &Facts<'_>, step: &Step) -> Option<Condition
     let remedy = match step {
         // The cluster is ready even if backups fail. The condition BackupHealthy reports the refusal.
         Step::Backup(_) => return None,
-        Step::CreateNetworkPolicy | Step::ApplyNetworkPolicy => "Correct spec.networkPolicy",
-        Step::CreateClientService | Step::ApplyClientService => {
+        Step::Shared(SharedStep::CreateNetworkPolicy)
+        | Step::Shared(SharedStep::ApplyNetworkPolicy) => "Correct spec.networkPolicy",
+        Step::Shared(SharedStep::CreateClientService)
+        | Step::Shared(SharedStep::ApplyClientService) => {
             "Correct spec.services.client, or revert manual changes to the Service"
         }
         Step::Relabel(_) => "Correct spec.commonLabels and spec.commonAnnotations",
-        Step::ApplyPeerService => "Revert manual changes to the Service",
-        Step::GrowVolume { .. } => {
+        Step::Shared(SharedStep::ApplyPeerService) => "Revert manual changes to the Service",
+        Step::Volume(VolumeStep::GrowVolume { .. }) => {
             "Allow volume expansion in the StorageClass, or revert spec.storage.size"
         }
         Step::Wal(_, WalStep::Grow(_)) => {
             "Allow volume expansion in the StorageClass, or revert spec.storage.wal.size"
         }
-        Step::CreateSet(_) | Step::ReplaceSet { .. } => {
+        Step::Set(SetStep::CreateSet(_)) | Step::Set(SetStep::ReplaceSet { .. }) => {
             "Correct spec.pod, or grant the operator's service account this permission"
         }
         _ => "Grant the operator's service account this permission",

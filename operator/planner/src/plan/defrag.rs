@@ -18,7 +18,7 @@ use crate::{
 };
 
 use super::{
-    Facts, Step, Verdict,
+    EtcdStep, Facts, Step, Verdict,
     leadership::transfer_leadership,
     operation::{new_operation, run_operation},
     report,
@@ -92,11 +92,11 @@ pub(super) fn defragment_member(facts: &Facts<'_>, operation: &Operation) -> Opt
 
 /// The step that defragments a member.
 pub(super) fn defragment_step(member: i64, observed_member: &ObservedMember) -> Option<Step> {
-    Some(Step::Defragment {
+    Some(Step::Etcd(EtcdStep::Defragment {
         member,
         address: observed_member.pod.as_ref()?.ip.clone()?,
         volume: observed_member.volume.as_ref()?.preconditions.uid.clone(),
-    })
+    }))
 }
 
 /// Whether the operation's member is still the next one to defragment.

@@ -3,7 +3,7 @@
 use crds::status::Operation;
 
 use super::{
-    Facts, Step,
+    Facts, SharedStep, Step,
     grow::running_pod,
     leave::{is_removed_next, leaving_member},
     migration::is_migrating,
@@ -36,7 +36,8 @@ pub(super) fn budget_step(facts: &Facts<'_>) -> Option<Step> {
     // A member that follows an etcd serves no client, and must not block drains for days.
     if is_hibernated(facts) || is_migrating(&observed.status) {
         let budget = observed.budget.as_ref();
-        return budget.map(|budget| Step::DeleteBudget(budget.preconditions.clone()));
+        return budget
+            .map(|budget| Step::Shared(SharedStep::DeleteBudget(budget.preconditions.clone())));
     }
 
     // Without a quorum, assume the largest of three estimates of the number of voters. A wiped status must not allow a
@@ -71,12 +72,12 @@ pub(super) fn budget_step(facts: &Facts<'_>) -> Option<Step> {
 
     match &observed.budget {
         // A single member has no budget: it would block every eviction of its pod.
-        Some(budget) if expected_voters <= 1 => {
-            Some(Step::DeleteBudget(budget.preconditions.clone()))
-        }
-        None if expected_voters > 1 => Some(Step::CreateBudget(min_available)),
+        Some(budget) if expected_voters <= 1 => Some(Step::Shared(SharedStep::DeleteBudget(
+            budget.preconditions.clone(),
+        ))),
+        None if expected_voters > 1 => Some(Step::Shared(SharedStep::CreateBudget(min_available))),
         Some(budget) if budget.min_available != min_available || !budget.is_up_to_date => {
-            Some(Step::ApplyBudget(min_available))
+            Some(Step::Shared(SharedStep::ApplyBudget(min_available)))
         }
         _ => None,
     }

@@ -13,7 +13,7 @@ use crds::{
 use jiff::Timestamp;
 
 use crate::{
-    etcd::{ALARM_ERROR_MARKER, Alarm, AlarmKind, Hash, Member, StatusReport, USER_EMPTY_ERROR},
+    etcd::{ALARM_ERROR_MARKER, Alarm, AlarmKind, Hash, Member, StatusReport},
     observed::{Observed, member::ObservedMember, pod::DATA_LOST},
     time::saturating_add,
 };
@@ -186,7 +186,7 @@ impl<'a> Facts<'a> {
         let response = member.and_then(|member| member.response.as_ref());
         response.is_some_and(|response| {
             let error = response.as_ref().err();
-            error.is_some_and(|error| error.contains(USER_EMPTY_ERROR))
+            error.is_some_and(|error| error.contains(proto::errors::USER_EMPTY))
         })
     }
 

@@ -15,7 +15,7 @@ use crate::{
 };
 
 use super::{
-    Facts, Step, Verdict,
+    EtcdStep, Facts, RecordStep, Step, Verdict,
     create::{create_objects, join_record, refuse_replaced_volume},
     operation::{backoff_end, is_backoff_over, new_operation, run_operation},
 };
@@ -87,7 +87,8 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
                 "waiting for the pod of the member that joins with it",
             )
         } else if can_add {
-            working(Step::AddLearner(number), "adding it as a learner")
+            let step = Step::Etcd(EtcdStep::AddLearner(number));
+            working(step, "adding it as a learner")
         } else {
             working(Step::Wait, "waiting until every member is healthy")
         };
@@ -108,10 +109,10 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
         if let Some(message) = promotion_obstacle(facts, number, partner, is_replacement) {
             return working(Step::Wait, message);
         }
-        let step = Step::Promote {
+        let step = Step::Etcd(EtcdStep::Promote {
             member: number,
             id: member_list_entry.id,
-        };
+        });
         return working(step, "promoting it to a voter");
     }
 
@@ -140,7 +141,7 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
             "waiting until the member that joins with it is added",
         );
     }
-    let step = Step::WriteRecord {
+    let step = Step::Record(RecordStep::WriteRecord {
         member: number,
         record: desired_record,
         volume_uid: Some(volume.preconditions.uid.clone()),
@@ -148,7 +149,7 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
             .record
             .as_ref()
             .map(|record| record.preconditions.clone()),
-    };
+    });
     working(step, "allowing its pod to join the cluster")
 }
 

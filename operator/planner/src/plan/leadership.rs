@@ -6,7 +6,7 @@ use crds::EtcdClusterStatus;
 
 use crate::observed::{ObservedNode, member::ObservedMember};
 
-use super::{Facts, Step, Verdict, deferred};
+use super::{EtcdStep, Facts, Step, Verdict, deferred};
 
 /// Transfers leadership away from a member before it stops. Without that, the others would wait for an election
 /// timeout.
@@ -30,10 +30,12 @@ fn transfer_to_best(
     candidates
         .sort_by_key(|(other, _)| (is_cordoned(facts, *other), transferee_rank(facts, *other)));
     let leader = observed_member.pod.as_ref()?.ip.as_ref()?;
-    let transfer = |(_, to): &(i64, u64)| Step::MoveLeader {
-        member,
-        leader: leader.clone(),
-        to: *to,
+    let transfer = |(_, to): &(i64, u64)| {
+        Step::Etcd(EtcdStep::MoveLeader {
+            member,
+            leader: leader.clone(),
+            to: *to,
+        })
     };
     // All transfers share one failure count, whatever their target.
     let failures = deferred::failure_count(facts, &transfer(candidates.first()?));

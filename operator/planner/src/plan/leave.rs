@@ -8,7 +8,10 @@ use crds::{
 
 use crate::observed::{member::ObservedMember, pod::FOREIGN_DATA};
 
-use super::{Facts, Step, Verdict, leadership::transfer_leadership};
+use super::{
+    EtcdStep, Facts, PodStep, RecordStep, SetStep, Step, Verdict, VolumeStep,
+    leadership::transfer_leadership,
+};
 
 /// The next step in removing a member. `None` when only its terminating pod and its PVC are left. The PVC is then
 /// marked as retired, and the retention policy decides when it is deleted.
@@ -47,21 +50,21 @@ pub(super) fn remove_member(facts: &Facts<'_>, operation: &Operation) -> Option<
                 None => working(Step::Wait, "waiting for a member that can become leader"),
             };
         }
-        let step = Step::RemoveMember {
+        let step = Step::Etcd(EtcdStep::RemoveMember {
             member: number,
             id: member_list_entry.id,
-        };
+        });
         return working(step, "removing it from etcd's member list");
     }
 
     if let Some(volume) = member.volume.as_ref().filter(|_| has_foreign_data(member)) {
         // Record on the PVC that it holds another member's data, while the pod still reports that. The operator never
         // deletes such a PVC.
-        let step = Step::RetireVolume {
+        let step = Step::Volume(VolumeStep::RetireVolume {
             member: number,
             volume: volume.preconditions.clone(),
             by: FOREIGN_DATA,
-        };
+        });
         return working(step, "its volume belongs to another member and is kept");
     }
 
@@ -69,10 +72,10 @@ pub(super) fn remove_member(facts: &Facts<'_>, operation: &Operation) -> Option<
         let step = if set.deleting {
             Step::Wait
         } else {
-            Step::DeleteSet {
+            Step::Set(SetStep::DeleteSet {
                 member: number,
                 set: set.preconditions.clone(),
-            }
+            })
         };
         return working(step, "deleting its pod");
     }
@@ -83,19 +86,19 @@ pub(super) fn remove_member(facts: &Facts<'_>, operation: &Operation) -> Option<
             Some(_) => OperationType::Recover,
             None => operation.r#type,
         };
-        let step = Step::RetireVolume {
+        let step = Step::Volume(VolumeStep::RetireVolume {
             member: number,
             volume: volume.preconditions.clone(),
             by: retired_by.name(),
-        };
+        });
         return working(step, "marking its PVC as retired");
     }
 
     let record = member.record.as_ref()?;
-    let step = Step::DeleteRecord {
+    let step = Step::Record(RecordStep::DeleteRecord {
         member: number,
         record: record.preconditions.clone(),
-    };
+    });
     working(step, "deleting its bootstrap record")
 }
 
@@ -155,17 +158,17 @@ pub(super) fn remove_from_service(number: i64, member: &ObservedMember) -> Optio
         .as_ref()
         .filter(|set| set.serving && !set.deleting)
     {
-        return Some(Step::UnserveSet {
+        return Some(Step::Set(SetStep::UnserveSet {
             member: number,
             set: set.preconditions.clone(),
-        });
+        }));
     }
     let pod = member
         .pod
         .as_ref()
         .filter(|pod| pod.serving && !pod.deleting)?;
-    Some(Step::UnservePod {
+    Some(Step::Pod(PodStep::UnservePod {
         member: number,
         pod: pod.preconditions.uid.clone(),
-    })
+    }))
 }

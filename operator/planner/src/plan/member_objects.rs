@@ -6,8 +6,9 @@ use crds::EtcdClusterStatus;
 use crate::observed::member::ObservedMember;
 
 use super::{
-    Facts, Step, Verdict, alarms::quota_too_small, create::new_record, deferred,
-    leave::unneeded_leaving_member, stopped::is_fenced,
+    EtcdStep, Facts, PodStep, RecordStep, SetStep, Step, Verdict, VolumeStep,
+    alarms::quota_too_small, create::new_record, deferred, leave::unneeded_leaving_member,
+    stopped::is_fenced,
 };
 
 /// Updates the PVC, bootstrap record, labels, peer URL or StatefulSet of the first member that needs it.
@@ -59,17 +60,19 @@ fn annotate_cluster_id(facts: &Facts<'_>, number: i64, member: &ObservedMember) 
     // The TLS mode is recorded too: a cluster that adopts the PVCs has no other way to know whether peer URLs use TLS.
     let needs_annotation =
         volume.cluster_id.is_none() || volume.tls_mode != Some(facts.observed.names.tls_mode());
-    (needs_annotation && facts.has_started(number)).then(|| Step::NoteCluster {
-        member: number,
-        cluster_id: stored_id.clone(),
-        volume: volume.preconditions.clone(),
+    (needs_annotation && facts.has_started(number)).then(|| {
+        Step::Volume(VolumeStep::NoteCluster {
+            member: number,
+            cluster_id: stored_id.clone(),
+            volume: volume.preconditions.clone(),
+        })
     })
 }
 
 /// Sets the record of a member that has started to `run`. From then on it refuses to start without its data.
 fn set_record_to_run(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> Option<Step> {
     let write_run_record = || {
-        Some(Step::WriteRecord {
+        Some(Step::Record(RecordStep::WriteRecord {
             member: number,
             record: new_record(facts, number, Action::Run, None),
             volume_uid: None,
@@ -77,7 +80,7 @@ fn set_record_to_run(facts: &Facts<'_>, number: i64, member: &ObservedMember) ->
                 .record
                 .as_ref()
                 .map(|record| record.preconditions.clone()),
-        })
+        }))
     };
     match member.bootstrap_record() {
         Some(record) if record.action == Action::Run => None,
@@ -121,10 +124,12 @@ pub(super) fn refresh_mounted_record(number: i64, member: &ObservedMember) -> Op
         .as_ref()
         .is_none_or(|uid| *uid == pod.preconditions.uid);
     let is_announced = pod.record.as_ref() == Some(&record.record_id);
-    (is_for_pod && !is_announced && record.action != Action::Hold).then(|| Step::Announce {
-        member: number,
-        record: record.record_id.clone(),
-        pod: pod.preconditions.uid.clone(),
+    (is_for_pod && !is_announced && record.action != Action::Hold).then(|| {
+        Step::Pod(PodStep::Announce {
+            member: number,
+            record: record.record_id.clone(),
+            pod: pod.preconditions.uid.clone(),
+        })
     })
 }
 
@@ -155,19 +160,19 @@ pub(super) fn label_as_serving(number: i64, observed_member: &ObservedMember) ->
         .as_ref()
         .filter(|set| !set.deleting)?;
     if !set.serving {
-        return Some(Step::ServeSet {
+        return Some(Step::Set(SetStep::ServeSet {
             member: number,
             set: set.preconditions.clone(),
-        });
+        }));
     }
     let pod = observed_member
         .pod
         .as_ref()
         .filter(|pod| !pod.deleting && !pod.serving)?;
-    Some(Step::ServePod {
+    Some(Step::Pod(PodStep::ServePod {
         member: number,
         pod: pod.preconditions.uid.clone(),
-    })
+    }))
 }
 
 /// Restores a member's peer URL if a user changed it in etcd. It must be the DNS name, since a pod's IP address
@@ -178,10 +183,12 @@ fn reset_peer_url(facts: &Facts<'_>, member: i64) -> Option<Step> {
         .observed
         .names
         .member_number_from_urls(&listed.peer_urls);
-    number_in_urls.is_none().then_some(Step::MoveMember {
-        member,
-        id: listed.id,
-    })
+    number_in_urls
+        .is_none()
+        .then_some(Step::Etcd(EtcdStep::MoveMember {
+            member,
+            id: listed.id,
+        }))
 }
 
 /// Recreates a member's deleted StatefulSet on its existing PVC.
@@ -203,5 +210,5 @@ fn recreate_stateful_set(facts: &Facts<'_>, number: i64, member: &ObservedMember
     }
     // A member that starts with too small a quota blocks all writes. Without a quorum there are no writes anyway.
     let would_block_writes = facts.observed.has_quorum() && quota_too_small(facts).is_some();
-    (needs_stateful_set && !would_block_writes).then_some(Step::CreateSet(number))
+    (needs_stateful_set && !would_block_writes).then_some(Step::Set(SetStep::CreateSet(number)))
 }

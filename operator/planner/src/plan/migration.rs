@@ -32,7 +32,7 @@ use crate::{
     names::CUTOVER,
 };
 
-use super::{Facts, Step, Verdict};
+use super::{Facts, PodStep, SetStep, SharedStep, Step, Verdict};
 
 const DEFAULT_MAX_PAUSE: Duration = Duration::from_secs(30);
 /// How often the progress in the status changes. Each write of the status causes another reconciliation.
@@ -284,16 +284,16 @@ fn continue_with(
     if let Some(pod) = pod.filter(|pod| !pod.serving) {
         let pod = pod.preconditions.uid.clone();
         return working(
-            Step::ServePod {
+            Step::Pod(PodStep::ServePod {
                 member: number,
                 pod,
-            },
+            }),
             "preparing the first member for clients",
         );
     }
     if facts.observed.client_service.is_none() {
         return working(
-            Step::CreateClientService,
+            Step::Shared(SharedStep::CreateClientService),
             "preparing the first member for clients",
         );
     }
@@ -465,19 +465,19 @@ fn update_first_member(facts: &Facts<'_>) -> Option<Verdict> {
         .filter(|_| observed.members.len() == 1)?;
     let set = member.stateful_set.as_ref().filter(|set| !set.deleting)?;
     let step = if set.template != observed.template {
-        Step::ReplaceSet {
+        Step::Set(SetStep::ReplaceSet {
             member: *number,
             set: set.preconditions.clone(),
-        }
+        })
     } else {
         let pod = member
             .pod
             .as_ref()
             .filter(|pod| !pod.deleting && pod.template != set.template)?;
-        Step::DeletePod {
+        Step::Pod(PodStep::DeletePod {
             member: *number,
             pod: pod.preconditions.clone(),
-        }
+        })
     };
     Some(Verdict::working(
         step,

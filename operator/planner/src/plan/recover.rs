@@ -34,7 +34,7 @@ use crate::{
 };
 
 use super::{
-    Facts, Step, Verdict,
+    Facts, PodStep, RecordStep, SetStep, Step, Verdict,
     create::new_record,
     leave::remove_from_service,
     operation::new_operation,
@@ -594,7 +594,7 @@ fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus, recovery: &Recovery)
         // The server executes `force-new` once for each record ID, so each recovery needs its own. `next_member` is
         // constant during a recovery, and rises afterwards when members join.
         force_record.record_id = format!("{}-{}", force_record.record_id, status.next_member);
-        let step = Step::WriteRecord {
+        let step = Step::Record(RecordStep::WriteRecord {
             member: survivor,
             record: force_record,
             volume_uid: None,
@@ -602,12 +602,12 @@ fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus, recovery: &Recovery)
                 .record
                 .as_ref()
                 .map(|record| record.preconditions.clone()),
-        };
+        });
         return working(step, "starting it as the only member");
     }
 
     let start = match member.stateful_set {
-        None => Some(Step::CreateSet(survivor)),
+        None => Some(Step::Set(SetStep::CreateSet(survivor))),
         Some(_) => start_member(survivor, member),
     };
     if let Some(step) = start {
@@ -667,10 +667,10 @@ fn start_failure(facts: &Facts<'_>, pod: &ObservedPod) -> Option<String> {
 fn stop_client_traffic(number: i64, member: &ObservedMember) -> Option<Step> {
     let pod = member.pod.as_ref().filter(|pod| pod.serving);
     remove_from_service(number, member).or_else(|| {
-        Some(Step::UnservePod {
+        Some(Step::Pod(PodStep::UnservePod {
             member: number,
             pod: pod?.preconditions.uid.clone(),
-        })
+        }))
     })
 }
 

@@ -10,7 +10,7 @@ use crds::duration;
 
 use crate::{observed::pod::DISK_FAILED, time::saturating_add};
 
-use super::{Facts, Step, Verdict, roll::is_node_unreachable};
+use super::{Facts, PodStep, Step, Verdict, roll::is_node_unreachable};
 
 /// The termination message of a member that exited because of an I/O error.
 pub(super) fn disk_error<'a>(facts: &'a Facts<'_>, number: i64) -> Option<&'a str> {
@@ -37,10 +37,10 @@ pub(super) fn remount_volumes(facts: &Facts<'_>) -> Option<Verdict> {
         let down_since = facts.last_status(*number)?.down_since.as_ref()?.0;
         let pod = member.pod.as_ref().filter(|pod| !pod.deleting)?;
         let is_from_before_outage = pod.created.is_some_and(|created| created <= down_since);
-        let step = Step::DeletePod {
+        let step = Step::Pod(PodStep::DeletePod {
             member: *number,
             pod: pod.preconditions.clone(),
-        };
+        });
         let is_due =
             is_from_before_outage && saturating_add(down_since, grace) <= facts.observed.now;
         is_due.then_some((*number, step))

@@ -40,8 +40,9 @@ use crate::{
 };
 
 use super::{
-    Facts, Step, Verdict, create::new_record, deferred, hex, origin::pending_bootstrap_source,
-    quorum, stopped::stop_member, undo::current_undo, version::refuse_version, wal,
+    Facts, PodStep, RecordStep, SetStep, Step, Verdict, VolumeStep, create::new_record, deferred,
+    hex, origin::pending_bootstrap_source, quorum, stopped::stop_member, undo::current_undo,
+    version::refuse_version, wal,
 };
 
 /// The retirement reason on the PVCs of old members, if a safety backup of their data was taken before the restore.
@@ -311,14 +312,14 @@ fn requested_moment(facts: &Facts<'_>, request: &EtcdRestore) -> Result<Moment, 
 fn delete_member_objects(member: i64, observed_member: &ObservedMember) -> Option<Step> {
     match &observed_member.stateful_set {
         Some(set) if set.deleting => Some(Step::Wait),
-        Some(set) => Some(Step::DeleteSet {
+        Some(set) => Some(Step::Set(SetStep::DeleteSet {
             member,
             set: set.preconditions.clone(),
-        }),
-        None => Some(Step::DeleteRecord {
+        })),
+        None => Some(Step::Record(RecordStep::DeleteRecord {
             member,
             record: observed_member.record.as_ref()?.preconditions.clone(),
-        }),
+        })),
     }
 }
 
@@ -446,10 +447,10 @@ impl<'a> Restore<'a> {
             // Report the failure before the PVC is deleted: without the PVC, a pending request would begin again.
             RestorePhase::Failed => {
                 self.report_step(progress.phase, &progress.failure)
-                    .or(Some(Step::DeleteVolume {
+                    .or(Some(Step::Volume(VolumeStep::DeleteVolume {
                         member: *member,
                         volume: volume.preconditions.clone(),
-                    }))
+                    })))
             }
             // A request to create the PVC can time out and succeed later, when another member has taken its name.
             _ if self.member().is_some() => {
@@ -719,15 +720,15 @@ impl<'a> Restore<'a> {
         let observed_member = self.member()?;
         if observed_member.record.is_none() {
             let record = new_record(self.facts, member, Action::Run, None);
-            return Some(Step::WriteRecord {
+            return Some(Step::Record(RecordStep::WriteRecord {
                 member,
                 record,
                 volume_uid: None,
                 replaces: None,
-            });
+            }));
         }
         (observed_member.stateful_set.is_none() && self.facts.has_certificates(member))
-            .then_some(Step::CreateSet(member))
+            .then_some(Step::Set(SetStep::CreateSet(member)))
     }
 
     /// Keeps clients away until users and roles are applied, because the backup may contain since-deleted users and old
@@ -749,9 +750,11 @@ impl<'a> Restore<'a> {
             .member()
             .and_then(|member| member.pod.as_ref())
             .filter(|pod| !pod.serving && !pod.deleting);
-        let add_to_service = pod.map(|pod| Step::ServePod {
-            member,
-            pod: pod.preconditions.uid.clone(),
+        let add_to_service = pod.map(|pod| {
+            Step::Pod(PodStep::ServePod {
+                member,
+                pod: pod.preconditions.uid.clone(),
+            })
         });
 
         // Without a safety backup the old volumes may hold writes that exist nowhere else. They are then retired as in
@@ -762,11 +765,11 @@ impl<'a> Restore<'a> {
         };
         let retire = |(member, observed_member): (i64, &ObservedMember)| {
             delete_member_objects(member, observed_member).or_else(|| {
-                Some(Step::RetireVolume {
+                Some(Step::Volume(VolumeStep::RetireVolume {
                     member,
                     volume: observed_member.volume.as_ref()?.preconditions.clone(),
                     by: retirement_reason,
-                })
+                }))
             })
         };
 

@@ -4,15 +4,17 @@ use crds::{cluster::RetainPolicy, status::OperationType};
 
 use crate::{observed::member::Volume, time::saturating_add};
 
-use super::{Facts, Step, Verdict, deferred, restore::RETIRED_BY_RESTORE};
+use super::{Facts, Step, Verdict, VolumeStep, deferred, restore::RETIRED_BY_RESTORE};
 
 /// Steps that delete the retired PVCs whose retention is over.
 pub(super) fn expired_volume_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
     let retired = facts.observed.retired.iter();
     let due = retired.filter(|(_, volume)| !volume.deleting && is_retention_over(facts, volume));
-    due.map(|(member, volume)| Step::DeleteVolume {
-        member: *member,
-        volume: volume.preconditions.clone(),
+    due.map(|(member, volume)| {
+        Step::Volume(VolumeStep::DeleteVolume {
+            member: *member,
+            volume: volume.preconditions.clone(),
+        })
     })
 }
 

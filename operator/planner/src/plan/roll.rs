@@ -24,7 +24,7 @@ use crate::{
 };
 
 use super::{
-    Facts, Step, Verdict,
+    Facts, PodStep, SetStep, Step, Verdict,
     alarms::quota_too_small,
     deferred,
     leadership::{node_of, transfer_leadership},
@@ -397,10 +397,10 @@ fn deferred_update(facts: &Facts<'_>, outdated: &[i64]) -> Option<UpdateState> {
 
 /// The step that updates a member's StatefulSet to the current spec.
 fn update_stateful_set(member: i64, set: &ObservedStatefulSet) -> Step {
-    Step::ReplaceSet {
+    Step::Set(SetStep::ReplaceSet {
         member,
         set: set.preconditions.clone(),
-    }
+    })
 }
 
 /// Whether a member is ready, healthy and caught up.
@@ -617,15 +617,15 @@ pub(super) fn update_failed_members(
         // A pod that is ready, though silent to the operator, is evicted. The exception is a cluster without an ID yet:
         // no client uses the pod then, and the PodDisruptionBudget already counts all future members.
         let step = if pod.ready && facts.cluster_id.is_some() {
-            Step::EvictPod {
+            Step::Pod(PodStep::EvictPod {
                 member,
                 pod: target,
-            }
+            })
         } else {
-            Step::DeletePod {
+            Step::Pod(PodStep::DeletePod {
                 member,
                 pod: target,
-            }
+            })
         };
         Some((number, step))
     });
@@ -741,9 +741,9 @@ pub(super) fn restart_member(facts: &Facts<'_>, operation: &Operation) -> Option
             None => working(Step::Wait, "waiting for a member that can become leader"),
         };
     }
-    let step = Step::EvictPod {
+    let step = Step::Pod(PodStep::EvictPod {
         member: number,
         pod: pod.preconditions.clone(),
-    };
+    });
     working(step, "evicting its pod to restart it")
 }

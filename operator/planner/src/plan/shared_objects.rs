@@ -1,6 +1,6 @@
 //! The objects that all members share: Services, NetworkPolicy and PodDisruptionBudget.
 
-use super::{Facts, Step, Verdict, deferred, disruption_budget::budget_step};
+use super::{Facts, SharedStep, Step, Verdict, deferred, disruption_budget::budget_step};
 
 /// Creates or updates the next shared object. The headless Service and the PodDisruptionBudget come first.
 pub(super) fn maintain_shared_objects(facts: &Facts<'_>) -> Option<Verdict> {
@@ -23,7 +23,8 @@ fn is_skipped(facts: &Facts<'_>, step: &Step) -> bool {
         return false;
     }
     match step {
-        Step::CreateBudget(min_available) | Step::ApplyBudget(min_available) => {
+        Step::Shared(SharedStep::CreateBudget(min_available))
+        | Step::Shared(SharedStep::ApplyBudget(min_available)) => {
             keeps_enough_pods(*min_available) || deferred::report_refusal(facts, step).is_some()
         }
         _ => true,
@@ -48,19 +49,19 @@ pub(super) fn shared_object_steps(facts: &Facts<'_>) -> impl Iterator<Item = Ste
 
 fn peer_service_step(facts: &Facts<'_>) -> Option<Step> {
     let Some(is_up_to_date) = facts.observed.peer_service else {
-        return Some(Step::CreatePeerService);
+        return Some(Step::Shared(SharedStep::CreatePeerService));
     };
-    (!is_up_to_date).then_some(Step::ApplyPeerService)
+    (!is_up_to_date).then_some(Step::Shared(SharedStep::ApplyPeerService))
 }
 
 fn network_policy_step(facts: &Facts<'_>) -> Option<Step> {
     let is_enabled = facts.observed.spec.network_policy.enabled;
     match &facts.observed.network_policy {
-        None if is_enabled => Some(Step::CreateNetworkPolicy),
-        Some(policy) if !is_enabled => {
-            Some(Step::DeleteNetworkPolicy(policy.preconditions.clone()))
-        }
-        Some(policy) if !policy.is_up_to_date => Some(Step::ApplyNetworkPolicy),
+        None if is_enabled => Some(Step::Shared(SharedStep::CreateNetworkPolicy)),
+        Some(policy) if !is_enabled => Some(Step::Shared(SharedStep::DeleteNetworkPolicy(
+            policy.preconditions.clone(),
+        ))),
+        Some(policy) if !policy.is_up_to_date => Some(Step::Shared(SharedStep::ApplyNetworkPolicy)),
         _ => None,
     }
 }
@@ -74,9 +75,9 @@ fn client_service_step(facts: &Facts<'_>) -> Option<Step> {
         None if is_any_serving
             && (facts.cluster_id.is_some() || super::site::is_standby(facts)) =>
         {
-            Some(Step::CreateClientService)
+            Some(Step::Shared(SharedStep::CreateClientService))
         }
-        Some(is_up_to_date) if !is_up_to_date => Some(Step::ApplyClientService),
+        Some(is_up_to_date) if !is_up_to_date => Some(Step::Shared(SharedStep::ApplyClientService)),
         _ => None,
     }
 }

@@ -24,7 +24,8 @@ use proto::cairnpb::{
 use succession::{Fence, Token};
 
 use super::{
-    Facts, Step, Verdict, backup::maintain_backups, create::new_record, deferred, storage,
+    EtcdStep, Facts, RecordStep, Step, Verdict, VolumeStep, backup::maintain_backups,
+    create::new_record, deferred, storage,
 };
 use crate::{
     backup,
@@ -147,20 +148,22 @@ pub(super) fn adopt_promoted_cluster(facts: &Facts<'_>) -> Option<Verdict> {
                 None => is_standby_record,
             });
         if let Some(volume) = volume {
-            return Some(Step::NoteCluster {
+            return Some(Step::Volume(VolumeStep::NoteCluster {
                 member: *number,
                 cluster_id: cluster_id.clone(),
                 volume: volume.preconditions.clone(),
-            });
+            }));
         }
-        is_standby_record.then(|| Step::WriteRecord {
-            member: *number,
-            record: new_record(facts, *number, Action::Run, None),
-            volume_uid: None,
-            replaces: member
-                .record
-                .as_ref()
-                .map(|record| record.preconditions.clone()),
+        is_standby_record.then(|| {
+            Step::Record(RecordStep::WriteRecord {
+                member: *number,
+                record: new_record(facts, *number, Action::Run, None),
+                volume_uid: None,
+                replaces: member
+                    .record
+                    .as_ref()
+                    .map(|record| record.preconditions.clone()),
+            })
         })
     });
     // A lost status is rebuilt from the IDs on all PVCs, which must agree.
@@ -259,7 +262,7 @@ fn ask(facts: &Facts<'_>, number: i64, change: Change) -> Option<Step> {
         .ip
         .clone()?;
     let step = site::Step { address, change };
-    (!deferred::is_deferred(facts, step.name())).then(|| Step::Site(Box::new(step)))
+    (!deferred::is_deferred(facts, step.name())).then(|| Step::Etcd(EtcdStep::Site(Box::new(step))))
 }
 
 /// Fences the primary once all its members can become a standby, and no operation would be cut short.

@@ -10,6 +10,37 @@ use crate::{backup, common::Relabel, etcd::Alarm, metadata::ObjectVersion, migra
 /// observed UID and resourceVersion of the object to change.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
+    /// A step for an object that all members share.
+    Shared(SharedStep),
+    /// A step for a member's bootstrap record.
+    Record(RecordStep),
+    /// A step for a member's StatefulSet.
+    Set(SetStep),
+    /// A step for a member's pod.
+    Pod(PodStep),
+    /// A step for a member's data PVC.
+    Volume(VolumeStep),
+    /// A step for etcd itself.
+    Etcd(EtcdStep),
+    /// A step for the WAL PVC of this member.
+    Wal(i64, WalStep),
+    /// A step for certificates.
+    Certificates(pki::step::Step),
+    /// Correct the common labels and annotations of an object.
+    Relabel(Box<Relabel>),
+    /// A step for backups or restores.
+    Backup(Box<backup::Step>),
+    /// A step of a migration.
+    Migration(migration::Step),
+    /// Do nothing: something is in progress.
+    Wait,
+    /// Do nothing: the cluster is in the desired state, or a user has to act.
+    Rest,
+}
+
+/// A step for an object that all members share.
+#[derive(Clone, Debug, PartialEq)]
+pub enum SharedStep {
     /// Create the headless Service.
     CreatePeerService,
     /// Update the headless Service to its desired state.
@@ -30,12 +61,13 @@ pub enum Step {
     ApplyBudget(i32),
     /// Delete the PodDisruptionBudget: a single member or a hibernated cluster has none.
     DeleteBudget(ObjectVersion),
+}
+
+/// A step for a member's bootstrap record.
+#[derive(Clone, Debug, PartialEq)]
+pub enum RecordStep {
     /// Create a member's bootstrap record with the action `hold`.
     Hold(i64),
-    /// Create a member's PVC.
-    CreateVolume(i64),
-    /// Create a member's StatefulSet.
-    CreateSet(i64),
     /// Replace a member's bootstrap record.
     WriteRecord {
         /// The member.
@@ -47,6 +79,62 @@ pub enum Step {
         /// The record that is replaced; `None` when it is gone.
         replaces: Option<ObjectVersion>,
     },
+    /// Delete the bootstrap record of a removed member.
+    DeleteRecord {
+        /// The member.
+        member: i64,
+        /// The record.
+        record: ObjectVersion,
+    },
+}
+
+/// A step for a member's StatefulSet.
+#[derive(Clone, Debug, PartialEq)]
+pub enum SetStep {
+    /// Create a member's StatefulSet.
+    CreateSet(i64),
+    /// Update a member's StatefulSet, so that its next pod has the current spec.
+    ReplaceSet {
+        /// The member.
+        member: i64,
+        /// The StatefulSet.
+        set: ObjectVersion,
+    },
+    /// Label a member's pod template, so that the client Service selects its future pods.
+    ServeSet {
+        /// The member.
+        member: i64,
+        /// The StatefulSet.
+        set: ObjectVersion,
+    },
+    /// Remove that label from a member's pod template, so that the client Service does not select its future pods.
+    UnserveSet {
+        /// The member.
+        member: i64,
+        /// The StatefulSet.
+        set: ObjectVersion,
+    },
+    /// Scale a member's StatefulSet to zero or back to one.
+    ScaleSet {
+        /// The member.
+        member: i64,
+        /// The StatefulSet.
+        set: ObjectVersion,
+        /// Whether to scale to zero.
+        stopped: bool,
+    },
+    /// Delete the StatefulSet of a removed member, and with it the pod.
+    DeleteSet {
+        /// The member.
+        member: i64,
+        /// The StatefulSet.
+        set: ObjectVersion,
+    },
+}
+
+/// A step for a member's pod.
+#[derive(Clone, Debug, PartialEq)]
+pub enum PodStep {
     /// Annotate a pod, so that its kubelet refreshes the mounted bootstrap record at once.
     Announce {
         /// The member.
@@ -55,6 +143,50 @@ pub enum Step {
         record: String,
         /// UID of the pod.
         pod: String,
+    },
+    /// Add a pod to the client Service.
+    ServePod {
+        /// The member.
+        member: i64,
+        /// UID of the pod.
+        pod: String,
+    },
+    /// Remove a pod from the client Service.
+    UnservePod {
+        /// The member.
+        member: i64,
+        /// UID of the pod.
+        pod: String,
+    },
+    /// Evict a serving pod, if the PodDisruptionBudget allows it. Its StatefulSet creates the next one.
+    EvictPod {
+        /// The member.
+        member: i64,
+        /// The pod.
+        pod: ObjectVersion,
+    },
+    /// Delete a pod that does not serve. The PodDisruptionBudget would block an eviction without protecting anything.
+    DeletePod {
+        /// The member.
+        member: i64,
+        /// The pod.
+        pod: ObjectVersion,
+    },
+}
+
+/// A step for a member's data PVC.
+#[derive(Clone, Debug, PartialEq)]
+pub enum VolumeStep {
+    /// Create a member's PVC.
+    CreateVolume(i64),
+    /// Annotate a member's PVC with the cluster ID and the TLS mode of its ports.
+    NoteCluster {
+        /// The member.
+        member: i64,
+        /// The etcd cluster ID.
+        cluster_id: String,
+        /// The PVC.
+        volume: ObjectVersion,
     },
     /// Adopt a PVC of an earlier EtcdCluster with the same name.
     AdoptVolume {
@@ -65,43 +197,43 @@ pub enum Step {
         /// The PVC.
         volume: ObjectVersion,
     },
-    /// Annotate a member's PVC with the cluster ID and the TLS mode of its ports.
-    NoteCluster {
+    /// Expand a PVC.
+    GrowVolume {
         /// The member.
         member: i64,
-        /// The etcd cluster ID.
-        cluster_id: String,
         /// The PVC.
         volume: ObjectVersion,
     },
-    /// Label a member's pod template, so that the client Service selects its future pods.
-    ServeSet {
+    /// Add or remove the owner reference of a PVC.
+    OwnVolume {
         /// The member.
         member: i64,
-        /// The StatefulSet.
-        set: ObjectVersion,
+        /// Whether the PVC is deleted with the cluster.
+        owned: bool,
+        /// The PVC.
+        volume: ObjectVersion,
     },
-    /// Add a pod to the client Service.
-    ServePod {
+    /// Mark the PVC of a removed member as retired.
+    RetireVolume {
         /// The member.
         member: i64,
-        /// UID of the pod.
-        pod: String,
+        /// The PVC.
+        volume: ObjectVersion,
+        /// Why it is retired, usually the operation's type. This determines how long it is kept.
+        by: &'static str,
     },
-    /// Remove that label from a member's pod template, so that the client Service does not select its future pods.
-    UnserveSet {
+    /// Delete a PVC and its data. The PVC is retired, still Pending, or that of a failed restore.
+    DeleteVolume {
         /// The member.
         member: i64,
-        /// The StatefulSet.
-        set: ObjectVersion,
+        /// The PVC.
+        volume: ObjectVersion,
     },
-    /// Remove a pod from the client Service.
-    UnservePod {
-        /// The member.
-        member: i64,
-        /// UID of the pod.
-        pod: String,
-    },
+}
+
+/// A step for etcd itself.
+#[derive(Clone, Debug, PartialEq)]
+pub enum EtcdStep {
     /// Add a member to etcd as a learner.
     AddLearner(i64),
     /// Promote a learner to a voter.
@@ -113,6 +245,13 @@ pub enum Step {
     },
     /// Update a member's peer URL in etcd's member list.
     MoveMember {
+        /// The member.
+        member: i64,
+        /// Its etcd member ID.
+        id: u64,
+    },
+    /// Remove a member from etcd's member list. This cannot be undone.
+    RemoveMember {
         /// The member.
         member: i64,
         /// Its etcd member ID.
@@ -142,105 +281,8 @@ pub enum Step {
     Disarm(Alarm),
     /// Enable a downgrade to this etcd version, or cancel the downgrade (`None`).
     Downgrade(Option<String>),
-    /// Remove a member from etcd's member list. This cannot be undone.
-    RemoveMember {
-        /// The member.
-        member: i64,
-        /// Its etcd member ID.
-        id: u64,
-    },
-    /// Delete the StatefulSet of a removed member, and with it the pod.
-    DeleteSet {
-        /// The member.
-        member: i64,
-        /// The StatefulSet.
-        set: ObjectVersion,
-    },
-    /// Mark the PVC of a removed member as retired.
-    RetireVolume {
-        /// The member.
-        member: i64,
-        /// The PVC.
-        volume: ObjectVersion,
-        /// Why it is retired, usually the operation's type. This determines how long it is kept.
-        by: &'static str,
-    },
-    /// Delete the bootstrap record of a removed member.
-    DeleteRecord {
-        /// The member.
-        member: i64,
-        /// The record.
-        record: ObjectVersion,
-    },
-    /// Delete a PVC and its data. The PVC is retired, still Pending, or that of a failed restore.
-    DeleteVolume {
-        /// The member.
-        member: i64,
-        /// The PVC.
-        volume: ObjectVersion,
-    },
-    /// Update a member's StatefulSet, so that its next pod has the current spec.
-    ReplaceSet {
-        /// The member.
-        member: i64,
-        /// The StatefulSet.
-        set: ObjectVersion,
-    },
-    /// Evict a serving pod, if the PodDisruptionBudget allows it. Its StatefulSet creates the next one.
-    EvictPod {
-        /// The member.
-        member: i64,
-        /// The pod.
-        pod: ObjectVersion,
-    },
-    /// Delete a pod that does not serve. The PodDisruptionBudget would block an eviction without protecting anything.
-    DeletePod {
-        /// The member.
-        member: i64,
-        /// The pod.
-        pod: ObjectVersion,
-    },
-    /// Scale a member's StatefulSet to zero or back to one.
-    ScaleSet {
-        /// The member.
-        member: i64,
-        /// The StatefulSet.
-        set: ObjectVersion,
-        /// Whether to scale to zero.
-        stopped: bool,
-    },
-    /// Expand a PVC.
-    GrowVolume {
-        /// The member.
-        member: i64,
-        /// The PVC.
-        volume: ObjectVersion,
-    },
-    /// Add or remove the owner reference of a PVC.
-    OwnVolume {
-        /// The member.
-        member: i64,
-        /// Whether the PVC is deleted with the cluster.
-        owned: bool,
-        /// The PVC.
-        volume: ObjectVersion,
-    },
-    /// A step for the WAL PVC of this member.
-    Wal(i64, WalStep),
-    /// A step for certificates.
-    Certificates(pki::step::Step),
-    /// Correct the common labels and annotations of an object.
-    Relabel(Box<Relabel>),
-    /// A step for backups or restores.
-    Backup(Box<backup::Step>),
-    /// A step of a migration.
-    Migration(migration::Step),
     /// A request about the role of the site.
     Site(Box<site::Step>),
-    /// Do nothing: something is in progress.
-    Wait,
-    /// Do nothing: the cluster is in the desired state, or a user has to act.
-    Rest,
 }
 
 /// A step for a member's WAL PVC.
@@ -277,26 +319,26 @@ impl Step {
         }
         matches!(
             self,
-            Self::ApplyPeerService
-                | Self::CreateBudget(_)
-                | Self::ApplyBudget(_)
-                | Self::CreateNetworkPolicy
-                | Self::ApplyNetworkPolicy
-                | Self::DeleteNetworkPolicy(_)
-                | Self::CreateClientService
-                | Self::ApplyClientService
-                | Self::GrowVolume { .. }
-                | Self::OwnVolume { .. }
+            Self::Shared(SharedStep::ApplyPeerService)
+                | Self::Shared(SharedStep::CreateBudget(_))
+                | Self::Shared(SharedStep::ApplyBudget(_))
+                | Self::Shared(SharedStep::CreateNetworkPolicy)
+                | Self::Shared(SharedStep::ApplyNetworkPolicy)
+                | Self::Shared(SharedStep::DeleteNetworkPolicy(_))
+                | Self::Shared(SharedStep::CreateClientService)
+                | Self::Shared(SharedStep::ApplyClientService)
+                | Self::Volume(VolumeStep::GrowVolume { .. })
+                | Self::Volume(VolumeStep::OwnVolume { .. })
                 | Self::Wal(_, WalStep::Adopt(..) | WalStep::Grow(_))
-                | Self::DeleteVolume { .. }
-                | Self::CreateSet(_)
-                | Self::ReplaceSet { .. }
-                | Self::MoveLeader { .. }
-                | Self::Downgrade(_)
+                | Self::Volume(VolumeStep::DeleteVolume { .. })
+                | Self::Set(SetStep::CreateSet(_))
+                | Self::Set(SetStep::ReplaceSet { .. })
+                | Self::Etcd(EtcdStep::MoveLeader { .. })
+                | Self::Etcd(EtcdStep::Downgrade(_))
                 | Self::Certificates(_)
                 | Self::Relabel(_)
                 | Self::Backup(_)
-                | Self::Site(_)
+                | Self::Etcd(EtcdStep::Site(_))
         )
     }
 
@@ -314,46 +356,46 @@ impl Step {
     /// The step's name, for logs, metrics and `status.operation`.
     pub fn name(&self) -> &'static str {
         match self {
-            Self::CreatePeerService => "CreatePeerService",
-            Self::ApplyPeerService => "ApplyPeerService",
-            Self::CreateNetworkPolicy => "CreateNetworkPolicy",
-            Self::ApplyNetworkPolicy => "ApplyNetworkPolicy",
-            Self::DeleteNetworkPolicy(_) => "DeleteNetworkPolicy",
-            Self::CreateClientService => "CreateClientService",
-            Self::ApplyClientService => "ApplyClientService",
-            Self::CreateBudget(_) => "CreateBudget",
-            Self::ApplyBudget(_) => "ApplyBudget",
-            Self::DeleteBudget(_) => "DeleteBudget",
-            Self::Hold(_) => "Hold",
-            Self::CreateVolume(_) => "CreateVolume",
-            Self::CreateSet(_) => "CreateSet",
-            Self::WriteRecord { .. } => "WriteRecord",
-            Self::Announce { .. } => "Announce",
-            Self::AdoptVolume { .. } => "AdoptVolume",
-            Self::NoteCluster { .. } => "NoteCluster",
-            Self::ServeSet { .. } => "ServeSet",
-            Self::ServePod { .. } => "ServePod",
-            Self::AddLearner(_) => "AddLearner",
-            Self::Promote { .. } => "Promote",
-            Self::MoveMember { .. } => "MoveMember",
-            Self::UnserveSet { .. } => "UnserveSet",
-            Self::UnservePod { .. } => "UnservePod",
-            Self::MoveLeader { .. } => "MoveLeader",
-            Self::Compact(_) => "Compact",
-            Self::Defragment { .. } => "Defragment",
-            Self::Disarm(_) => "Disarm",
-            Self::Downgrade(_) => "Downgrade",
-            Self::RemoveMember { .. } => "RemoveMember",
-            Self::DeleteSet { .. } => "DeleteSet",
-            Self::RetireVolume { .. } => "RetireVolume",
-            Self::DeleteRecord { .. } => "DeleteRecord",
-            Self::DeleteVolume { .. } => "DeleteVolume",
-            Self::ReplaceSet { .. } => "ReplaceSet",
-            Self::EvictPod { .. } => "EvictPod",
-            Self::DeletePod { .. } => "DeletePod",
-            Self::ScaleSet { .. } => "ScaleSet",
-            Self::GrowVolume { .. } => "GrowVolume",
-            Self::OwnVolume { .. } => "OwnVolume",
+            Self::Shared(SharedStep::CreatePeerService) => "CreatePeerService",
+            Self::Shared(SharedStep::ApplyPeerService) => "ApplyPeerService",
+            Self::Shared(SharedStep::CreateNetworkPolicy) => "CreateNetworkPolicy",
+            Self::Shared(SharedStep::ApplyNetworkPolicy) => "ApplyNetworkPolicy",
+            Self::Shared(SharedStep::DeleteNetworkPolicy(_)) => "DeleteNetworkPolicy",
+            Self::Shared(SharedStep::CreateClientService) => "CreateClientService",
+            Self::Shared(SharedStep::ApplyClientService) => "ApplyClientService",
+            Self::Shared(SharedStep::CreateBudget(_)) => "CreateBudget",
+            Self::Shared(SharedStep::ApplyBudget(_)) => "ApplyBudget",
+            Self::Shared(SharedStep::DeleteBudget(_)) => "DeleteBudget",
+            Self::Record(RecordStep::Hold(_)) => "Hold",
+            Self::Volume(VolumeStep::CreateVolume(_)) => "CreateVolume",
+            Self::Set(SetStep::CreateSet(_)) => "CreateSet",
+            Self::Record(RecordStep::WriteRecord { .. }) => "WriteRecord",
+            Self::Pod(PodStep::Announce { .. }) => "Announce",
+            Self::Volume(VolumeStep::AdoptVolume { .. }) => "AdoptVolume",
+            Self::Volume(VolumeStep::NoteCluster { .. }) => "NoteCluster",
+            Self::Set(SetStep::ServeSet { .. }) => "ServeSet",
+            Self::Pod(PodStep::ServePod { .. }) => "ServePod",
+            Self::Etcd(EtcdStep::AddLearner(_)) => "AddLearner",
+            Self::Etcd(EtcdStep::Promote { .. }) => "Promote",
+            Self::Etcd(EtcdStep::MoveMember { .. }) => "MoveMember",
+            Self::Set(SetStep::UnserveSet { .. }) => "UnserveSet",
+            Self::Pod(PodStep::UnservePod { .. }) => "UnservePod",
+            Self::Etcd(EtcdStep::MoveLeader { .. }) => "MoveLeader",
+            Self::Etcd(EtcdStep::Compact(_)) => "Compact",
+            Self::Etcd(EtcdStep::Defragment { .. }) => "Defragment",
+            Self::Etcd(EtcdStep::Disarm(_)) => "Disarm",
+            Self::Etcd(EtcdStep::Downgrade(_)) => "Downgrade",
+            Self::Etcd(EtcdStep::RemoveMember { .. }) => "RemoveMember",
+            Self::Set(SetStep::DeleteSet { .. }) => "DeleteSet",
+            Self::Volume(VolumeStep::RetireVolume { .. }) => "RetireVolume",
+            Self::Record(RecordStep::DeleteRecord { .. }) => "DeleteRecord",
+            Self::Volume(VolumeStep::DeleteVolume { .. }) => "DeleteVolume",
+            Self::Set(SetStep::ReplaceSet { .. }) => "ReplaceSet",
+            Self::Pod(PodStep::EvictPod { .. }) => "EvictPod",
+            Self::Pod(PodStep::DeletePod { .. }) => "DeletePod",
+            Self::Set(SetStep::ScaleSet { .. }) => "ScaleSet",
+            Self::Volume(VolumeStep::GrowVolume { .. }) => "GrowVolume",
+            Self::Volume(VolumeStep::OwnVolume { .. }) => "OwnVolume",
             Self::Wal(_, WalStep::Create(_)) => "CreateWalVolume",
             Self::Wal(_, WalStep::Adopt(..)) => "AdoptWalVolume",
             Self::Wal(_, WalStep::Grow(_)) => "GrowWalVolume",
@@ -362,7 +404,7 @@ impl Step {
             Self::Relabel(_) => "Relabel",
             Self::Backup(step) => step.name(),
             Self::Migration(step) => step.name(),
-            Self::Site(step) => step.name(),
+            Self::Etcd(EtcdStep::Site(step)) => step.name(),
             Self::Wait => "Wait",
             Self::Rest => "Rest",
         }

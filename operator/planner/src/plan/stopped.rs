@@ -6,7 +6,7 @@ use crds::EtcdClusterStatus;
 use crate::observed::member::{ObservedMember, ObservedStatefulSet};
 
 use super::{
-    Facts, Step, Verdict,
+    Facts, SetStep, Step, Verdict,
     leadership::transfer_leadership,
     leave::{remove_from_service, unneeded_leaving_member},
     quorum,
@@ -31,11 +31,11 @@ pub(super) fn start_member(number: i64, member: &ObservedMember) -> Option<Step>
 
 fn scale_set(member: i64, observed_member: &ObservedMember, stopped: bool) -> Option<Step> {
     let set = live_stateful_set(observed_member).filter(|set| set.stopped != stopped)?;
-    Some(Step::ScaleSet {
+    Some(Step::Set(SetStep::ScaleSet {
         member,
         set: set.preconditions.clone(),
         stopped,
-    })
+    }))
 }
 
 /// Whether the cluster is hibernated: the spec says so, and all StatefulSets are scaled to zero.

@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use crate::{message::ConditionReason, observed::member::Volume, time::saturating_add};
 
-use super::{Facts, Step, Verdict, WalStep, alarms::quota_too_small, deferred, wal};
+use super::{Facts, Step, Verdict, VolumeStep, WalStep, alarms::quota_too_small, deferred, wal};
 
 /// How long a volume expansion may take before it is reported as stalled.
 const EXPANSION_TIMEOUT: Duration = Duration::from_secs(600);
@@ -76,7 +76,7 @@ impl<'a> MemberPvc<'a> {
         if self.is_wal {
             Step::Wal(member, WalStep::Delete(volume))
         } else {
-            Step::DeleteVolume { member, volume }
+            Step::Volume(VolumeStep::DeleteVolume { member, volume })
         }
     }
 
@@ -91,7 +91,7 @@ impl<'a> MemberPvc<'a> {
             if self.is_wal {
                 Step::Wal(member, WalStep::Grow(volume))
             } else {
-                Step::GrowVolume { member, volume }
+                Step::Volume(VolumeStep::GrowVolume { member, volume })
             }
         })
     }
@@ -143,10 +143,12 @@ fn all_volumes<'a>(facts: &Facts<'a>) -> impl Iterator<Item = (i64, &'a Volume)>
 fn owner_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
     let owned = facts.observed.spec.storage.retain.on_delete == RetainPolicy::Delete;
     let mismatched = all_volumes(facts).filter(move |(_, volume)| volume.owned != owned);
-    mismatched.map(move |(member, volume)| Step::OwnVolume {
-        member,
-        owned,
-        volume: volume.preconditions.clone(),
+    mismatched.map(move |(member, volume)| {
+        Step::Volume(VolumeStep::OwnVolume {
+            member,
+            owned,
+            volume: volume.preconditions.clone(),
+        })
     })
 }
 
@@ -197,7 +199,7 @@ fn owner_verdict(step: Step) -> Option<Verdict> {
 pub(super) fn grow_volumes(facts: &Facts<'_>) -> Option<Verdict> {
     let step = deferred::first_not_deferred(facts, expansion_steps(facts))?;
     let pvc = match step {
-        Step::GrowVolume { member, .. } => facts.observed.names.member(member),
+        Step::Volume(VolumeStep::GrowVolume { member, .. }) => facts.observed.names.member(member),
         Step::Wal(member, _) => facts.observed.names.wal_volume(member),
         _ => return None,
     };

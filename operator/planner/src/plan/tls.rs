@@ -15,7 +15,7 @@ use crate::{
 };
 
 use super::{
-    Facts, Step, Verdict,
+    EtcdStep, Facts, Step, Verdict,
     certificates::{have_all_reloaded, tls_modes},
 };
 
@@ -156,10 +156,10 @@ fn update_peer_url(facts: &Facts<'_>) -> Option<Step> {
     let mut url_updates = listed.filter_map(|entry| {
         let member = facts.member_number(entry)?;
         let is_up_to_date = entry.peer_urls == [names.desired_peer_url(member)];
-        (!is_up_to_date).then_some(Step::MoveMember {
+        (!is_up_to_date).then_some(Step::Etcd(EtcdStep::MoveMember {
             member,
             id: entry.id,
-        })
+        }))
     });
     let step = url_updates.next()?;
     Some(if facts.all_voters_healthy() {

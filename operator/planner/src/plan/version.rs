@@ -9,7 +9,7 @@ use crate::{
 };
 
 use super::{
-    Facts, Step, Verdict,
+    EtcdStep, Facts, Step, Verdict,
     backup::pending_upgrade_backup,
     deferred::is_deferred,
     roll::{UpdateState, update_hold_reason},
@@ -142,12 +142,12 @@ pub(super) fn prepare_downgrade(facts: &Facts<'_>) -> Option<Verdict> {
             if target < desired_etcd && releases.iter().any(|release| release.etcd == target) =>
         {
             let message = format!("the cluster stays at etcd {}", versions::text(desired_etcd));
-            (Step::Downgrade(None), message)
+            (Step::Etcd(EtcdStep::Downgrade(None)), message)
         }
         (Some(target), None) if update_hold_reason(facts, &voters).is_none() => {
             let target = versions::text(target);
             let message = format!("downgrading the cluster to etcd {target}");
-            (Step::Downgrade(Some(target)), message)
+            (Step::Etcd(EtcdStep::Downgrade(Some(target))), message)
         }
         _ => return None,
     };

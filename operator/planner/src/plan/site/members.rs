@@ -8,7 +8,7 @@ use crate::{
     message::normalize_message,
     observed::{member::ObservedMember, pod::FOREIGN_DATA},
     plan::{
-        Facts, Step, Verdict,
+        Facts, PodStep, RecordStep, SetStep, Step, Verdict, VolumeStep,
         create::{create_objects, new_record},
         deferred,
         member_objects::{label_as_serving, refresh_mounted_record},
@@ -84,7 +84,10 @@ pub(super) fn maintain(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<
         .filter_map(|(number, member)| delete_objects(*number, member))
         .chain(staying().filter_map(|(number, member)| retire_if_unwanted(facts, *number, member)))
         .chain(staying().filter_map(|(number, member)| complete_objects(facts, *number, member)))
-        .chain((missing > 0 && !observed.spec.hibernated).then_some(Step::Hold(status.next_member)))
+        .chain(
+            (missing > 0 && !observed.spec.hibernated)
+                .then_some(Step::Record(RecordStep::Hold(status.next_member))),
+        )
         .chain(staying().filter_map(|(number, member)| update(facts, *number, member)));
     let step = deferred::first_not_deferred(facts, steps.filter(|step| *step != Step::Wait));
     let verdict =
@@ -102,14 +105,16 @@ fn is_leaving(member: &ObservedMember) -> bool {
 
 fn delete_objects(number: i64, member: &ObservedMember) -> Option<Step> {
     match (&member.stateful_set, &member.volume, &member.record) {
-        (Some(set), ..) => (!set.deleting).then(|| Step::DeleteSet {
-            member: number,
-            set: set.preconditions.clone(),
+        (Some(set), ..) => (!set.deleting).then(|| {
+            Step::Set(SetStep::DeleteSet {
+                member: number,
+                set: set.preconditions.clone(),
+            })
         }),
-        (None, None, Some(record)) => Some(Step::DeleteRecord {
+        (None, None, Some(record)) => Some(Step::Record(RecordStep::DeleteRecord {
             member: number,
             record: record.preconditions.clone(),
-        }),
+        })),
         _ => None,
     }
 }
@@ -155,11 +160,11 @@ fn retire_if_unwanted(facts: &Facts<'_>, number: i64, member: &ObservedMember) -
     } else {
         return None;
     };
-    Some(Step::RetireVolume {
+    Some(Step::Volume(VolumeStep::RetireVolume {
         member: number,
         volume: volume.preconditions.clone(),
         by: by.name(),
-    })
+    }))
 }
 
 /// Creates a member's objects, lets it begin, and adds it to the client Service.
@@ -172,7 +177,7 @@ fn complete_objects(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> 
     let may_begin =
         matches!(action, None | Some(Action::Hold)) || facts.observed.is_standby_member(number);
     if action != Some(Action::Standby) && may_begin {
-        return Some(Step::WriteRecord {
+        return Some(Step::Record(RecordStep::WriteRecord {
             member: number,
             record: new_record(facts, number, Action::Standby, None),
             volume_uid: None,
@@ -180,7 +185,7 @@ fn complete_objects(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> 
                 .record
                 .as_ref()
                 .map(|record| record.preconditions.clone()),
-        });
+        }));
     }
     refresh_mounted_record(number, member).or_else(|| label_as_serving(number, member))
 }
@@ -194,17 +199,17 @@ fn update(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> Option<Ste
         return None;
     }
     if set.template != observed.template {
-        return Some(Step::ReplaceSet {
+        return Some(Step::Set(SetStep::ReplaceSet {
             member: number,
             set: set.preconditions.clone(),
-        });
+        }));
     }
     let pod = member
         .pod
         .as_ref()
         .filter(|pod| !pod.deleting && pod.template != set.template)?;
-    Some(Step::DeletePod {
+    Some(Step::Pod(PodStep::DeletePod {
         member: number,
         pod: pod.preconditions.clone(),
-    })
+    }))
 }

@@ -20,7 +20,7 @@ use planner::{
 };
 use proptest::prelude::*;
 
-use crate::planner::{
+use crate::{
     generate::{
         RANDOM_BYTES_PER_STATE, RandomBytes, arbitrary_state, cluster_names, healthy_cluster,
         set_tls_mode_on_pvcs,

@@ -25,7 +25,7 @@ use planner::{
 };
 use serde_json::{from_value, json};
 
-use crate::planner::{
+use crate::{
     UNKNOWN_MEMBER_ID,
     generate::{
         CURRENT_SPEC, FOREIGN_CLUSTER_ID, GIB, OLDER_SPEC, etcd_id_of, healthy_cluster, in_minutes,

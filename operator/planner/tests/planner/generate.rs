@@ -22,12 +22,12 @@ use planner::{
         pod::{DISK_FAILED, ObservedPod},
     },
     pki::Pki,
-    plan::{Step, plan, quorum},
+    plan::{SharedStep, Step, plan, quorum},
     schedule::Maintenance,
     versions::RELEASES,
 };
 
-use crate::planner::{defrag, recover};
+use crate::{defrag, recover};
 
 pub const GIB: u64 = 1 << 30;
 /// The number of random bytes from which a state is generated.
@@ -824,10 +824,11 @@ fn set_desired_disruption_budget(observed: &mut Observed) {
         stable.status = plan(&stable).status;
     }
     match plan(&stable).step {
-        Step::CreateBudget(min_available) | Step::ApplyBudget(min_available) => {
+        Step::Shared(SharedStep::CreateBudget(min_available))
+        | Step::Shared(SharedStep::ApplyBudget(min_available)) => {
             observed.budget = Some(budget_of(min_available))
         }
-        Step::DeleteBudget(_) => observed.budget = None,
+        Step::Shared(SharedStep::DeleteBudget(_)) => observed.budget = None,
         _ => {}
     }
 }

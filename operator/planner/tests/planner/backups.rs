@@ -2,10 +2,13 @@
 
 use contract::backup::{Problem, Report};
 use crds::status::condition::BACKUP_HEALTHY;
-use planner::{observed::Observed, plan::Step};
+use planner::{
+    observed::Observed,
+    plan::{SharedStep, Step},
+};
 use serde_json::{from_value, json};
 
-use crate::planner::{
+use crate::{
     generate::{healthy_cluster, in_minutes, minutes_ago},
     plan_until_stable, with_stable_status,
 };
@@ -110,7 +113,10 @@ fn status_never_promises_more_than_report() {
             // `Some(false)` is an outdated headless Service, which gives the planner a step to take.
             observed.peer_service = Some(!has_pending_step);
             let (observed, step) = plan_until_stable(observed);
-            assert_eq!(step == Step::ApplyPeerService, has_pending_step);
+            assert_eq!(
+                step == Step::Shared(SharedStep::ApplyPeerService),
+                has_pending_step
+            );
             let backup_condition = observed.status.condition(BACKUP_HEALTHY).unwrap();
             assert_eq!(
                 (&*backup_condition.reason, recovery_window(&observed)),

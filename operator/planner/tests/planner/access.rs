@@ -25,7 +25,7 @@ use planner::{
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::planner::{generate::healthy_cluster, plan_until_stable};
+use crate::{generate::healthy_cluster, plan_until_stable};
 
 /// The JSON Web Key Set of the Kubernetes issuer.
 const KEYS: &str = r#"{"keys":[{"kty":"RSA"}]}"#;
@@ -866,9 +866,9 @@ fn unsupported_flag_is_reported_with_its_field() {
 
 /// The plan, with the server's own check of the limits.
 fn plan_settings(cluster: &Cluster, observed: &ObservedSettings) -> SettingsPlan {
-    planner::access::settings::plan_settings(
-        cluster,
-        observed,
-        operator::access::find_unmatchable_limit,
-    )
+    planner::access::settings::plan_settings(cluster, observed, |file| {
+        limiter::Rules::parse(file.as_bytes())
+            .ok()?
+            .find_unmatchable()
+    })
 }

@@ -18,10 +18,10 @@ use planner::{
         member::{ObservedMember, ObservedRecord, ObservedStatefulSet, Volume},
         pod::ObservedPod,
     },
-    plan::{Facts, Step, report::are_all_ready},
+    plan::{EtcdStep, Facts, Step, report::are_all_ready},
 };
 
-use crate::planner::{
+use crate::{
     generate::{
         GIB, OWN_CLUSTER_ID, OWN_CLUSTER_ID_HEX, RandomBytes, cluster_names, etcd_id_of,
         healthy_cluster, make_services_up_to_date,
@@ -218,14 +218,14 @@ pub fn check_step(observed: &Observed, facts: &Facts<'_>, step: &Step) {
         "the run exceeds its time limit"
     );
     match step {
-        Step::Defragment { member, .. } => {
+        Step::Etcd(EtcdStep::Defragment { member, .. }) => {
             assert_eq!(*member, operation.member);
             assert!(
                 !facts.is_leader(*member) || facts.voters.len() == 1,
                 "the leader must not be defragmented"
             );
         }
-        Step::MoveLeader { member, to, .. } => {
+        Step::Etcd(EtcdStep::MoveLeader { member, to, .. }) => {
             assert_eq!(*member, operation.member);
             let transferee = facts.voters.iter().find(|voter| voter.id == *to).unwrap();
             assert!(facts.is_leader(*member) && facts.member_number(transferee) != Some(*member));

@@ -1,6 +1,8 @@
 //! Runs the planner on generated states, including impossible ones. It must always terminate, and its steps must keep
 //! the invariants.
 
+#![allow(clippy::unwrap_used, missing_docs)]
+
 mod access;
 mod backups;
 mod certificates;
@@ -20,7 +22,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use planner::{
     etcd::{Member, SnapshotRoom},
     observed::{Observed, ObservedNode},
-    plan::{AT_REST, Facts, RULES, Step, plan},
+    plan::{AT_REST, Facts, RULES, RecordStep, SetStep, Step, plan},
 };
 use proptest::prelude::*;
 
@@ -207,7 +209,7 @@ fn update_skips_pods_on_unreachable_nodes() {
         let (_, step) = plan_until_stable(observed);
         let is_reachable = ready && !was_ready_before_node_loss;
         assert_eq!(
-            matches!(step, Step::ReplaceSet { .. }),
+            matches!(step, Step::Set(SetStep::ReplaceSet { .. })),
             is_reachable,
             "{step:?}"
         );
@@ -220,8 +222,8 @@ fn update_skips_pods_on_unreachable_nodes() {
 /// strings in the planner's sources, except steps, rules and the words listed below.
 #[test]
 fn every_condition_reason_is_documented() {
-    let conditions_page = include_str!("../../docs/troubleshooting/conditions.md");
-    let sources = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("planner/src");
+    let conditions_page = include_str!("../../../../docs/troubleshooting/conditions.md");
+    let sources = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let folders = ["plan", "plan/certificates", "plan/report", "plan/site"]
         .map(|folder| sources.join(folder));
     let files = folders
@@ -273,7 +275,7 @@ fn generated_states_reach_every_step() {
     use rand::{RngCore, SeedableRng};
     let mut rng = rand::rngs::StdRng::seed_from_u64(1);
     let mut step_counts = BTreeMap::<String, u32>::new();
-    let conditions_page = include_str!("../../docs/troubleshooting/conditions.md");
+    let conditions_page = include_str!("../../../../docs/troubleshooting/conditions.md");
 
     for _ in 0..100_000 {
         let mut bytes = vec![0; RANDOM_BYTES_PER_STATE];
@@ -293,7 +295,7 @@ fn generated_states_reach_every_step() {
 
         // Writes of a bootstrap record are counted by the record's action.
         let name = match &step {
-            Step::WriteRecord { record, .. } => format!("{:?}", record.action),
+            Step::Record(RecordStep::WriteRecord { record, .. }) => format!("{:?}", record.action),
             step => step.name().to_owned(),
         };
         *step_counts.entry(name).or_default() += 1;

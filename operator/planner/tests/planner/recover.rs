@@ -10,7 +10,7 @@ use planner::{
     plan::Facts,
 };
 
-use crate::planner::generate::{
+use crate::generate::{
     CURRENT_SPEC, OWN_CLUSTER_ID_HEX, RandomBytes, cluster_names, make_services_up_to_date,
     random_record, template_of,
 };

@@ -10,10 +10,10 @@ use planner::{
         member::ObservedMember,
         pod::{DISK_FAILED, FOREIGN_DATA},
     },
-    plan::{Facts, Step, quorum},
+    plan::{EtcdStep, Facts, PodStep, RecordStep, SetStep, SharedStep, Step, VolumeStep, quorum},
 };
 
-use crate::planner::{
+use crate::{
     defrag,
     generate::{GIB, arbitrary_state},
     plan_until_stable, recover,
@@ -48,7 +48,10 @@ pub fn check_invariants(bytes: Vec<u8>) {
     let member_at = |number: &i64| observed.members.get(number);
     // A deleted or suspended cluster gets no step, except one that keeps a PVC from being deleted with it.
     let is_deleted_or_suspended = observed.deleting || is_suspended(&observed);
-    let releases_volume = matches!(step, Step::OwnVolume { owned: false, .. });
+    let releases_volume = matches!(
+        step,
+        Step::Volume(VolumeStep::OwnVolume { owned: false, .. })
+    );
     assert!(
         !is_deleted_or_suspended || releases_volume || step == Step::Rest,
         "{step:?} while reconciliation is suspended"
@@ -56,7 +59,7 @@ pub fn check_invariants(bytes: Vec<u8>) {
 
     match &step {
         // A new member belongs to an operation, has a reserved number, and has no objects yet.
-        Step::Hold(number) => {
+        Step::Record(RecordStep::Hold(number)) => {
             let operation = observed.status.operation.as_ref().expect("an operation");
             assert!(operation.members().any(|member| member == *number));
             assert!(
@@ -68,7 +71,7 @@ pub fn check_invariants(bytes: Vec<u8>) {
                     .is_none_or(|member| member.stateful_set.is_none() && member.record.is_none())
             );
         }
-        Step::CreateVolume(number) => {
+        Step::Volume(VolumeStep::CreateVolume(number)) => {
             let member = member_at(number).unwrap();
             assert!(member.stateful_set.is_none() && member.volume.is_none());
             let action = member.bootstrap_record().unwrap().action;
@@ -79,7 +82,7 @@ pub fn check_invariants(bytes: Vec<u8>) {
             );
         }
         // No pod may start without a PVC and a bootstrap record.
-        Step::CreateSet(number) => {
+        Step::Set(SetStep::CreateSet(number)) => {
             let member = member_at(number).unwrap();
             assert!(
                 member.stateful_set.is_none()
@@ -87,26 +90,27 @@ pub fn check_invariants(bytes: Vec<u8>) {
                     && member.bootstrap_record().is_some()
             );
         }
-        Step::WriteRecord {
+        Step::Record(RecordStep::WriteRecord {
             member,
             record,
             volume_uid,
             ..
-        } => check_record(&observed, &facts, *member, record, volume_uid.as_deref()),
-        Step::AddLearner(number) => {
+        }) => check_record(&observed, &facts, *member, record, volume_uid.as_deref()),
+        Step::Etcd(EtcdStep::AddLearner(number)) => {
             check_joining(&observed, &facts, *number);
             // At most two learners join together, and only with a running pod.
             assert!(facts.learners.len() < 2 && facts.member_list_entry(*number).is_none());
             assert!(member_at(number).unwrap().pod.as_ref().unwrap().running);
         }
-        Step::Promote { member, .. } => {
+        Step::Etcd(EtcdStep::Promote { member, .. }) => {
             check_joining(&observed, &facts, *member);
             assert!(facts.is_caught_up(*member));
             let record = member_at(member).unwrap().bootstrap_record().unwrap();
             assert_eq!(record.action, Action::Run);
         }
         // Only voters get client traffic.
-        Step::ServePod { member, .. } | Step::ServeSet { member, .. } => {
+        Step::Pod(PodStep::ServePod { member, .. })
+        | Step::Set(SetStep::ServeSet { member, .. }) => {
             assert!(
                 facts
                     .member_list_entry(*member)
@@ -114,32 +118,37 @@ pub fn check_invariants(bytes: Vec<u8>) {
             );
         }
         // The PodDisruptionBudget keeps a majority of the voters.
-        Step::CreateBudget(min_available) | Step::ApplyBudget(min_available) => {
+        Step::Shared(SharedStep::CreateBudget(min_available))
+        | Step::Shared(SharedStep::ApplyBudget(min_available)) => {
             let voters = i32::try_from(facts.voters.len()).unwrap();
             assert!(*min_available > voters / 2, "{min_available} of {voters}");
         }
-        Step::DeleteBudget(_) => assert!(facts.voters.len() <= 1 || observed.spec.hibernated),
+        Step::Shared(SharedStep::DeleteBudget(_)) => {
+            assert!(facts.voters.len() <= 1 || observed.spec.hibernated)
+        }
         // Without an alarm, defragmentation is routine maintenance, which has stricter rules.
-        Step::Defragment { .. } if observed.alarms.is_empty() => {
+        Step::Etcd(EtcdStep::Defragment { .. }) if observed.alarms.is_empty() => {
             defrag::check_step(&observed, &facts, &step);
         }
-        Step::MoveLeader { .. }
+        Step::Etcd(EtcdStep::MoveLeader { .. })
             if observed.alarms.is_empty() && defrag::is_in_progress(&observed) =>
         {
             defrag::check_step(&observed, &facts, &step);
         }
-        Step::ReplaceSet { .. } | Step::EvictPod { .. } | Step::DeletePod { .. } => {
+        Step::Set(SetStep::ReplaceSet { .. })
+        | Step::Pod(PodStep::EvictPod { .. })
+        | Step::Pod(PodStep::DeletePod { .. }) => {
             check_restart(&observed, &facts, &step);
         }
-        Step::ScaleSet {
+        Step::Set(SetStep::ScaleSet {
             member, stopped, ..
-        } => check_stop_or_start(&observed, &facts, *member, *stopped),
-        Step::MoveLeader { member, to, .. } => {
+        }) => check_stop_or_start(&observed, &facts, *member, *stopped),
+        Step::Etcd(EtcdStep::MoveLeader { member, to, .. }) => {
             check_leadership_transfer(&observed, &facts, *member, *to)
         }
-        Step::Disarm(_) | Step::Compact(_) | Step::Defragment { .. } => {
-            check_alarm_step(&observed, &facts, &step)
-        }
+        Step::Etcd(EtcdStep::Disarm(_))
+        | Step::Etcd(EtcdStep::Compact(_))
+        | Step::Etcd(EtcdStep::Defragment { .. }) => check_alarm_step(&observed, &facts, &step),
         // The remaining steps either remove something or have no invariant.
         other => check_removal(&observed, &facts, other),
     }
@@ -196,7 +205,7 @@ fn check_joining(observed: &Observed, facts: &Facts<'_>, number: i64) {
 fn check_restart(observed: &Observed, facts: &Facts<'_>, step: &Step) {
     // A failing volume is remounted even while updates are paused.
     let is_remount = match step {
-        Step::DeletePod { member, .. } => {
+        Step::Pod(PodStep::DeletePod { member, .. }) => {
             let pod = observed.members[member].pod.as_ref();
             let refusal = pod.and_then(|pod| pod.start_refusal.as_ref());
             refusal.is_some_and(|refusal| refusal.reason == DISK_FAILED)
@@ -223,7 +232,7 @@ fn check_restart(observed: &Observed, facts: &Facts<'_>, step: &Step) {
     };
 
     match step {
-        Step::ReplaceSet { member, .. } => {
+        Step::Set(SetStep::ReplaceSet { member, .. }) => {
             // Only the member of the rolling update, or one that has failed, gets a new template.
             assert!(member_being_updated == Some(*member) || !is_serving(*member));
             // The spec has the default quota, so the update lowers any quota above it.
@@ -242,7 +251,7 @@ fn check_restart(observed: &Observed, facts: &Facts<'_>, step: &Step) {
                 "the lower quota would block all writes"
             );
         }
-        Step::DeletePod { member, .. } => {
+        Step::Pod(PodStep::DeletePod { member, .. }) => {
             assert!(
                 !is_serving(*member),
                 "a serving pod must be evicted, not deleted"
@@ -254,7 +263,7 @@ fn check_restart(observed: &Observed, facts: &Facts<'_>, step: &Step) {
                 "the pod may still serve on its unreachable node"
             );
         }
-        Step::EvictPod { member, .. } => {
+        Step::Pod(PodStep::EvictPod { member, .. }) => {
             // A pod is evicted only to replace it by one from the updated StatefulSet.
             let observed_member = &observed.members[member];
             assert_eq!(
@@ -334,7 +343,7 @@ fn check_leadership_transfer(
 /// Checks a step that handles an alarm.
 fn check_alarm_step(observed: &Observed, facts: &Facts<'_>, step: &Step) {
     match step {
-        Step::Disarm(alarm) => {
+        Step::Etcd(EtcdStep::Disarm(alarm)) => {
             assert!(observed.alarms.contains(alarm));
             let mut members = facts
                 .voters
@@ -359,10 +368,10 @@ fn check_alarm_step(observed: &Observed, facts: &Facts<'_>, step: &Step) {
                 ),
             }
         }
-        Step::Compact(_) => {
+        Step::Etcd(EtcdStep::Compact(_)) => {
             assert!(!observed.alarms.is_empty(), "compaction without an alarm");
         }
-        Step::Defragment { member, .. } => {
+        Step::Etcd(EtcdStep::Defragment { member, .. }) => {
             let voters = facts.voters.len();
             assert!(
                 !facts.is_leader(*member) || voters == 1,
@@ -408,23 +417,26 @@ fn check_removal(observed: &Observed, facts: &Facts<'_>, step: &Step) {
     };
 
     match step {
-        Step::DeleteSet { member, .. } if is_unprovisioned(member) => {}
-        Step::DeleteVolume { member, .. } if is_unprovisioned(member) => {
+        Step::Set(SetStep::DeleteSet { member, .. }) if is_unprovisioned(member) => {}
+        Step::Volume(VolumeStep::DeleteVolume { member, .. }) if is_unprovisioned(member) => {
             assert!(
                 observed.members[member].stateful_set.is_none(),
                 "the PVC is deleted before its StatefulSet"
             );
         }
-        Step::UnserveSet { member, .. } | Step::UnservePod { member, .. } => {
+        Step::Set(SetStep::UnserveSet { member, .. })
+        | Step::Pod(PodStep::UnservePod { member, .. }) => {
             let is_stopping = observed.fenced.contains(member) || recover::is_in_progress(observed);
             if !is_stopping && !facts.is_foreign(*member) {
                 assert_leaving(observed, *member);
             }
         }
-        Step::RemoveMember { member, id } => check_member_removal(observed, facts, *member, *id),
-        Step::DeleteSet { member, .. }
-        | Step::RetireVolume { member, .. }
-        | Step::DeleteRecord { member, .. } => {
+        Step::Etcd(EtcdStep::RemoveMember { member, id }) => {
+            check_member_removal(observed, facts, *member, *id)
+        }
+        Step::Set(SetStep::DeleteSet { member, .. })
+        | Step::Volume(VolumeStep::RetireVolume { member, .. })
+        | Step::Record(RecordStep::DeleteRecord { member, .. }) => {
             // The order of removal is: etcd's member list, the StatefulSet, the PVC, the bootstrap record.
             assert_leaving(observed, *member);
             assert!(
@@ -433,20 +445,20 @@ fn check_removal(observed: &Observed, facts: &Facts<'_>, step: &Step) {
             );
             let observed_member = &observed.members[member];
             // A PVC with another member's data is retired while the pod that reports the problem still exists.
-            let has_foreign_data =
-                matches!(step, Step::RetireVolume { by, .. } if *by == FOREIGN_DATA);
-            let may_have_statefulset = has_foreign_data || matches!(step, Step::DeleteSet { .. });
+            let has_foreign_data = matches!(step, Step::Volume(VolumeStep::RetireVolume { by, .. }) if *by == FOREIGN_DATA);
+            let may_have_statefulset =
+                has_foreign_data || matches!(step, Step::Set(SetStep::DeleteSet { .. }));
             assert!(
                 may_have_statefulset || observed_member.stateful_set.is_none(),
                 "the StatefulSet must be deleted first"
             );
-            let may_have_volume = matches!(step, Step::RetireVolume { .. });
+            let may_have_volume = matches!(step, Step::Volume(VolumeStep::RetireVolume { .. }));
             assert!(
                 may_have_statefulset || may_have_volume || observed_member.volume.is_none(),
                 "the PVC must be retired first"
             );
         }
-        Step::DeleteVolume { member, .. } => {
+        Step::Volume(VolumeStep::DeleteVolume { member, .. }) => {
             // A retired PVC is deleted only as the retention policy for its operation allows.
             let retain = &observed.spec.storage.retain;
             let volume = &observed.retired[member];

@@ -5,11 +5,11 @@ use crds::status::{TlsChange, TlsStatus};
 use planner::{
     names::{CLIENTS_MOVED, TlsMode},
     observed::Observed,
-    plan::{Facts, Step, plan},
+    plan::{EtcdStep, Facts, Step, plan},
 };
 use proptest::prelude::*;
 
-use crate::planner::{
+use crate::{
     certificates,
     generate::{RANDOM_BYTES_PER_STATE, RandomBytes, make_members_healthy, set_tls_mode_on_pvcs},
     plan_until_stable,
@@ -149,7 +149,7 @@ fn check_tls_change(observed: &Observed) -> Option<String> {
         return None;
     }
     match planned.step {
-        Step::MoveMember { member, .. } => {
+        Step::Etcd(EtcdStep::MoveMember { member, .. }) => {
             assert!(
                 names.accepts_tls_and_plaintext,
                 "{member} may not accept the new scheme"

@@ -5,7 +5,11 @@ use crds::{
     replication::{DesiredRole, Promotion, Replication},
     status::Phase,
 };
-use planner::{names::REJOIN, observed::Observed, plan::Step};
+use planner::{
+    names::REJOIN,
+    observed::Observed,
+    plan::{EtcdStep, Step},
+};
 use proto::cairnpb::{Fork, SiteRole, SiteStatus, promote::Way, site_change::Change};
 use serde_json::{from_value, json};
 use succession::{Fence, Token};
@@ -132,7 +136,7 @@ fn next_change(observed: &mut Observed) -> Option<Change> {
     let (planned, step) = plan_until_stable(observed.clone());
     *observed = planned;
     match step {
-        Step::Site(step) => Some(step.change),
+        Step::Etcd(EtcdStep::Site(step)) => Some(step.change),
         _ => None,
     }
 }
