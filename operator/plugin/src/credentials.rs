@@ -1,10 +1,6 @@
 //! Finds a client certificate for a cluster, among the Secrets that the user may read.
 
-use std::{
-    collections::BTreeSet,
-    fs::{self, Permissions},
-    os::unix::fs::PermissionsExt,
-};
+use std::{collections::BTreeSet, io::Write};
 
 use anyhow::{Context as _, Result, bail};
 use crds::EtcdCluster;
@@ -20,6 +16,7 @@ use tempfile::TempDir;
 
 use crate::{
     cluster::ClusterExt,
+    platform,
     session::{Session, api_error},
 };
 
@@ -123,18 +120,14 @@ impl Credentials {
 
     /// Writes the three files to a folder that only the user can enter. Dropping the result removes it.
     pub fn write_files(&self) -> Result<TempDir> {
-        let folder = tempfile::Builder::new()
-            .prefix("kubectl-cairn-")
-            .permissions(Permissions::from_mode(0o700))
-            .tempdir()?;
+        let folder = platform::create_private_folder("kubectl-cairn-")?;
         for (name, text) in [
             (CA_FILE, &self.ca_bundle),
             (CERTIFICATE_FILE, &self.certificate),
             (KEY_FILE, &self.key),
         ] {
             let path = folder.path().join(name);
-            fs::write(&path, text)?;
-            fs::set_permissions(&path, Permissions::from_mode(0o600))?;
+            platform::create_private_file(&path)?.write_all(text.as_bytes())?;
         }
         Ok(folder)
     }
@@ -170,6 +163,8 @@ async fn read_ca_bundle(session: &Session, name: &str) -> Result<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::{fs, os::unix::fs::PermissionsExt};
+
     use super::*;
 
     #[test]

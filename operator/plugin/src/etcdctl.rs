@@ -3,7 +3,6 @@
 use std::{
     env,
     io::{self, IsTerminal},
-    os::unix::process::ExitStatusExt,
     process::{ExitCode, ExitStatus},
     sync::atomic::{AtomicBool, Ordering},
 };
@@ -21,6 +20,7 @@ use crate::{
     cluster::ClusterExt,
     credentials::{CA_FILE, CERTIFICATE_FILE, Credentials, KEY_FILE, User, find_root_password},
     members::{Connection, host_name},
+    platform::ending_signal,
     session::Session,
     signal_exit_code,
     terminal::{print, print_note},
@@ -82,13 +82,14 @@ pub async fn run(session: &Session, args: &EtcdctlArgs) -> Result<ExitCode> {
 pub fn to_exit_code(status: ExitStatus) -> ExitCode {
     let code = status.code().and_then(|code| u8::try_from(code).ok());
     code.map(ExitCode::from)
-        .or(status.signal().map(signal_exit_code))
+        .or(ending_signal(status).map(signal_exit_code))
         .unwrap_or(ExitCode::FAILURE)
 }
 
 fn is_etcdctl_on_path() -> bool {
     let path = env::var_os("PATH").unwrap_or_default();
-    env::split_paths(&path).any(|folder| folder.join(ETCDCTL).is_file())
+    let file = format!("{ETCDCTL}{}", env::consts::EXE_SUFFIX);
+    env::split_paths(&path).any(|folder| folder.join(&file).is_file())
 }
 
 /// The member with this name. Without a name it prefers a ready member, then one that responds, and among those the

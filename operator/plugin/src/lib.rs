@@ -1,4 +1,4 @@
-//! `kubectl cairn`: the operator's program as a kubectl plugin.
+//! `kubectl cairn`: the kubectl plugin, as a program of its own and inside the operator's.
 //!
 //! Owns: the commands, their output and their completion. It uses only what users can also do by hand: annotations,
 //! spec fields, `EtcdBackup`, `EtcdRestore` and etcd's API.
@@ -28,6 +28,8 @@ mod inspect;
 mod leader;
 mod members;
 mod migrate;
+mod platform;
+mod proxy;
 mod recovery;
 mod redact;
 mod report;
@@ -42,12 +44,7 @@ use std::{env, ffi::OsString, iter, path::Path, pin::pin, process::ExitCode, tim
 
 use anyhow::{Context as _, Result};
 use clap::Parser;
-use futures::future::select_all;
-use tokio::{
-    runtime::Builder,
-    signal::unix::{SignalKind, signal},
-    time::timeout,
-};
+use tokio::{runtime::Builder, time::timeout};
 
 use self::cli::Cli;
 
@@ -62,7 +59,7 @@ const ETCDCTL_GRACE: Duration = Duration::from_secs(3);
 pub fn run_if_invoked_as_plugin() -> Option<ExitCode> {
     let mut arguments = env::args_os();
     let program = arguments.next()?;
-    match Path::new(&program).file_name()?.to_str()? {
+    match Path::new(&program).file_stem()?.to_str()? {
         PROGRAM => Some(run(arguments.collect())),
         COMPLETION_PROGRAM => {
             let words = arguments.map(|word| word.to_string_lossy().into_owned());
@@ -80,6 +77,7 @@ pub fn run(arguments: Vec<OsString>) -> ExitCode {
 
 /// Runs a command on a new runtime, and prints its error.
 fn block_on(work: impl Future<Output = Result<ExitCode>>) -> ExitCode {
+    proxy::drop_invalid_exceptions();
     let runtime = Builder::new_current_thread().enable_all().build();
     let result = runtime
         .context("could not start the runtime")
@@ -98,33 +96,20 @@ fn block_on(work: impl Future<Output = Result<ExitCode>>) -> ExitCode {
 /// Runs `work` until it ends or a signal arrives. The signal drops `work` instead of killing the process, so that its
 /// temporary key files are removed and its child processes are killed.
 async fn run_until_signal(work: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
-    let kinds = [
-        SignalKind::interrupt(),
-        SignalKind::terminate(),
-        SignalKind::hangup(),
-        SignalKind::quit(),
-    ];
-    let mut signals = Vec::new();
-    for kind in kinds {
-        let mut stream = signal(kind).context("could not install a signal handler")?;
-        signals.push(Box::pin(async move {
-            stream.recv().await;
-            kind
-        }));
-    }
+    let caught = platform::catch_signals().context("could not install a signal handler")?;
 
     let mut work = pin!(work);
-    let kind = tokio::select! {
+    let signal = tokio::select! {
         biased;
-        (kind, ..) = select_all(signals) => kind,
+        signal = caught => signal,
         result = &mut work => return result,
     };
     // The terminal has sent ctrl-C to etcdctl too, so give it time to clean up. If etcdctl has not started yet, `work`
     // is not polled again, because that would start it.
-    if kind == SignalKind::interrupt() && etcdctl::has_started() {
+    if signal == platform::INTERRUPT && etcdctl::has_started() {
         let _ = timeout(ETCDCTL_GRACE, work).await;
     }
-    Ok(signal_exit_code(kind.as_raw_value()))
+    Ok(signal_exit_code(signal))
 }
 
 /// The exit code that a shell reports for a process that a signal has ended.

@@ -2,9 +2,8 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{self, OpenOptions},
+    fs,
     io::Write,
-    os::unix::fs::OpenOptionsExt,
     path::Path,
 };
 
@@ -27,7 +26,7 @@ use serde_json::{Value, json};
 
 use crate::{
     cli::ReportArgs,
-    members,
+    members, platform,
     redact::{OWN_CONTAINERS, Redactor},
     session::{Session, api_error},
     status,
@@ -308,11 +307,7 @@ fn pack_archive(folder: &str, files: &BTreeMap<String, String>, now: Timestamp) 
 
 /// Creates a file that only its owner can read. It never overwrites an existing file, and leaves no partial one.
 fn write_new_file(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(path)?;
+    let mut file = platform::create_private_file(path)?;
     file.write_all(bytes).inspect_err(|_| {
         let _ = fs::remove_file(path);
     })

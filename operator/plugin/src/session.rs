@@ -7,12 +7,12 @@ use crds::EtcdCluster;
 use kube::{
     Api, Client, Config, Resource, ResourceExt,
     api::ListParams,
-    config::{KubeConfigOptions, Kubeconfig},
+    config::{Cluster, KubeConfigOptions, Kubeconfig},
     core::NamespaceResourceScope,
 };
 use tokio::process::Command;
 
-use crate::{cli::ConnectionFlags, cluster::join_or_none};
+use crate::{cli::ConnectionFlags, cluster::join_or_none, proxy};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
@@ -110,15 +110,33 @@ pub fn read_kubeconfig(flags: &ConnectionFlags) -> Result<Kubeconfig> {
 }
 
 async fn load_config(flags: &ConnectionFlags) -> Result<Config> {
-    if flags.kubeconfig.is_none() && flags.context.is_none() {
+    let mut config = if flags.kubeconfig.is_none() && flags.context.is_none() {
         // Unlike a kubeconfig, `infer` also finds the service account inside a pod.
-        return Ok(Config::infer().await?);
-    }
-    let options = KubeConfigOptions {
-        context: flags.context.clone(),
-        ..KubeConfigOptions::default()
+        Config::infer().await?
+    } else {
+        let options = KubeConfigOptions {
+            context: flags.context.clone(),
+            ..KubeConfigOptions::default()
+        };
+        Config::from_custom_kubeconfig(read_kubeconfig(flags)?, &options).await?
     };
-    Ok(Config::from_custom_kubeconfig(read_kubeconfig(flags)?, &options).await?)
+    // A service account reaches its API server directly.
+    if let Some(cluster) = selected_cluster(flags) {
+        config.proxy_url = proxy::choose(&config.cluster_url, cluster.proxy_url)?;
+    }
+    Ok(config)
+}
+
+/// The kubeconfig's entry for the cluster of the context in use.
+fn selected_cluster(flags: &ConnectionFlags) -> Option<Cluster> {
+    let kubeconfig = read_kubeconfig(flags).ok()?;
+    let name = flags.context.clone().or(kubeconfig.current_context)?;
+    let mut contexts = kubeconfig.contexts.into_iter();
+    let context = contexts.find(|entry| entry.name == name)?.context?;
+    let mut clusters = kubeconfig.clusters.into_iter();
+    clusters
+        .find(|entry| entry.name == context.cluster)?
+        .cluster
 }
 
 /// Whether the API server responded with this HTTP status code.

@@ -9,7 +9,7 @@ use tokio::{
     process::Child,
 };
 
-use crate::session::Session;
+use crate::{platform::in_own_process_group, session::Session};
 
 /// The local address that a tunnel listens on.
 pub const LOOPBACK_IP: &str = "127.0.0.1";
@@ -28,16 +28,14 @@ impl Tunnel {
 
     /// `ports` is `LOCAL:REMOTE`, or `:REMOTE` for a free local port.
     pub async fn forward(session: &Session, pod: &str, ports: &str) -> Result<Self> {
-        let mut kubectl = session
-            .kubectl()
+        // kubectl gets its own process group, so that ctrl-C does not kill it: etcdctl still needs the tunnel to
+        // release a lock.
+        let mut kubectl = in_own_process_group(&mut session.kubectl())
             .args(["port-forward", "--address", LOOPBACK_IP])
             .args([&format!("pod/{pod}"), ports])
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
-            // kubectl gets its own process group, so that ctrl-C does not kill it: etcdctl still needs the tunnel to
-            // release a lock.
-            .process_group(0)
             .spawn()
             .context("could not run kubectl")?;
 
