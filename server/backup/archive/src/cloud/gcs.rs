@@ -18,6 +18,8 @@ pub(crate) fn connect(bucket: &str, variables: &Variables) -> Result<Connection,
     let builder = GoogleCloudStorageBuilder::new()
         .with_bucket_name(bucket)
         .with_base_url(&parse_endpoint("GOOGLE_BASE_URL", &endpoint)?)
+        // A bulk delete would need the JSON API too, which a GOOGLE_BASE_URL may lack.
+        .with_disable_bulk_delete(true)
         .with_retry(retry_config());
     let connector = connector(variables, "SSL_CERT_FILE")?;
 
