@@ -10,7 +10,7 @@ ip link set lo up
 
 # Releases are stripped too, and most of a test build is symbols.
 mkdir stripped
-for program in cairn cairn-operator; do strip -o "stripped/$program" "$programs/$program"; done
+for program in cairn cairn-operator kubectl-cairn; do strip -o "stripped/$program" "$programs/$program"; done
 REPOSITORY=https://example.org/cairn DPKG_DEB_COMPRESSOR_TYPE=none "$checkout/.ci/package" . "$(dpkg --print-architecture)" stripped
 
 for folder in etc usr var; do
@@ -24,6 +24,7 @@ export PATH=/usr/sbin:/usr/bin
 # Starts the service as its unit says.
 start() {
     unit() { sed -n "s/^$1=//p" /lib/systemd/system/cairn.service; }
+    # shellcheck disable=SC2046 # The command has several words.
     (cd / && exec setpriv --reuid "$(unit User)" --regid "$(unit User)" --clear-groups $(unit ExecStart)) &
     server=$!
 }
