@@ -394,7 +394,8 @@ mod tests {
     /// Allocates 1000 blocks of 100 KiB. It is never inlined, so that the test finds its name in the sampled stacks.
     #[inline(never)]
     fn take_blocks_for_the_test() -> Vec<Vec<u8>> {
-        (0..1000).map(|_| Vec::with_capacity(100 << 10)).collect()
+        // A tail call would leave no frame either.
+        std::hint::black_box((0..1000).map(|_| Vec::with_capacity(100 << 10)).collect())
     }
 
     #[test]
