@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use crate::k8s::{layout::node_name, process};
 
 /// The controllers that kubelet needs in a node's group with cgroup v2.
-const CONTROLLERS: [&str; 5] = ["cpu", "cpuset", "io", "memory", "pids"];
+const CONTROLLERS: [&str; 6] = ["cpu", "cpuset", "hugetlb", "io", "memory", "pids"];
 /// Timeout for the last processes of a control group to exit.
 const EMPTY_TIMEOUT: Duration = Duration::from_secs(20);
 

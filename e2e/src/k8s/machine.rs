@@ -1,5 +1,5 @@
 //! Makes the control plane and each node look like a separate machine. All changes are in their own Linux namespaces
-//! and disappear with them.
+//! and disappear with them. Only a kernel module stays loaded.
 
 use std::{fs, path::Path};
 
@@ -11,6 +11,15 @@ use crate::k8s::{layout::Layout, process::run};
 const OVERLAID_FOLDERS: [&str; 2] = ["/var", "/etc"];
 /// Keeps the Kubernetes instance's folder reachable while an overlay is mounted above it.
 const TEMPORARY_MOUNT: &str = "/run/instance";
+/// What kubelet sets, and no namespace separates. With its values, the host would reboot at each oops of the kernel.
+pub const HOST_SYSCTLS: [&str; 6] = [
+    "kernel/panic",
+    "kernel/panic_on_oops",
+    "kernel/keys/root_maxbytes",
+    "kernel/keys/root_maxkeys",
+    "vm/overcommit_memory",
+    "vm/panic_on_oom",
+];
 
 /// Gives this process its own host name, folders and loopback interface.
 pub fn isolate_as_machine(layout: &Layout, name: &str) -> Result<()> {
@@ -61,7 +70,33 @@ fn mount_overlay(layout: &Layout, folder: &str) -> Result<()> {
 /// Enables a sysctl in this network namespace.
 pub fn enable_sysctl(name: &str) -> Result<()> {
     let path = format!("/proc/sys/{name}");
-    fs::write(&path, "1").with_context(|| {
-        format!("could not write {path}; for net/bridge the machine needs `modprobe br_netfilter`")
-    })
+    fs::write(&path, "1").with_context(|| format!("could not write {path}"))
+}
+
+/// Covers the [`HOST_SYSCTLS`] with plain files, so that kubelet's changes stay in this mount namespace.
+pub fn protect_host_sysctls() -> Result<()> {
+    for name in HOST_SYSCTLS {
+        let path = format!("/proc/sys/{name}");
+        if let Ok(value) = fs::read(&path) {
+            let copy = format!("/run/{}", name.replace('/', "."));
+            fs::write(&copy, value)?;
+            run("mount", &["--bind", &copy, &path])?;
+        }
+    }
+    Ok(())
+}
+
+/// Loads the kernel module with which traffic on a bridge passes kube-proxy's rules. Call it on the host.
+pub fn load_bridge_filter() -> Result<()> {
+    let settings = Path::new("/proc/sys/net/bridge");
+    if settings.exists() {
+        return Ok(());
+    }
+    run("modprobe", &["br_netfilter"])
+        .context("Kubernetes needs the kernel module br_netfilter")?;
+    // The module would send the host's own bridges through its firewall too, which can cut off virtual machines.
+    for table in ["arptables", "iptables", "ip6tables"] {
+        fs::write(settings.join(format!("bridge-nf-call-{table}")), "0")?;
+    }
+    Ok(())
 }

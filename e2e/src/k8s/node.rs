@@ -31,6 +31,7 @@ pub fn run_node(root: &Path, number: usize) -> Result<()> {
     machine::isolate_as_machine(&layout, &node_name(number))?;
     // Traffic between pods on the node's bridge must pass kube-proxy's rules.
     machine::enable_sysctl("net/bridge/bridge-nf-call-iptables")?;
+    machine::protect_host_sysctls()?;
     mount_kubelet_folders(&layout, number)?;
 
     let mut daemons = Daemons::new(layout.logs_folder());

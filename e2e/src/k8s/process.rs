@@ -96,12 +96,14 @@ pub fn kill(pid: u32) {
     }
 }
 
-/// Polls `attempt` until it returns a value. Fails after `limit`.
+/// Polls `attempt` until it returns a value. Fails after `limit`, which `CAIRN_SLOWDOWN` multiplies for an emulated
+/// machine.
 pub fn wait_for<T>(
     what: &str,
     limit: Duration,
     mut attempt: impl FnMut() -> Result<Option<T>>,
 ) -> Result<T> {
+    let limit = limit * crate::setting("CAIRN_SLOWDOWN", 1) as u32;
     let began = Instant::now();
     loop {
         if let Some(found) = attempt().with_context(|| format!("waiting for {what}"))? {
