@@ -3,7 +3,7 @@
 
 mod concurrency;
 mod endpoints;
-mod http;
+pub(crate) mod http;
 mod origins;
 mod race;
 mod random;

@@ -3,13 +3,10 @@
 mod audit;
 mod limits;
 
-use std::{
-    io::{Read, Write},
-    net::TcpStream,
-};
-
 use e2e::{Etcdctl, Server, etcdctl::assert_success, tool};
 use serde_json::Value;
+
+use crate::api::rest::http::{HttpRequest, HttpResponse};
 
 const AS_ROOT: &str = "--user=root:root-password";
 const AS_ANN: &str = "--user=ann:ann-password";
@@ -44,16 +41,9 @@ fn port(server: &Server) -> u16 {
     server.url().rsplit(':').next().unwrap().parse().unwrap()
 }
 
-/// Posts to the REST gateway. Returns the head of the response in lower case, and its body.
-fn post(server: &Server, path: &str, body: &str) -> (String, Value) {
-    let mut stream = TcpStream::connect(("127.0.0.1", port(server))).unwrap();
-    let length = body.len();
-    let request = format!(
-        "POST {path} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n{body}"
-    );
-    stream.write_all(request.as_bytes()).unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
-    let (head, body) = response.split_once("\r\n\r\n").unwrap();
-    (head.to_lowercase(), serde_json::from_str(body).unwrap())
+/// Posts to the REST gateway. Returns the response, and its body as JSON.
+fn post(server: &Server, path: &str, body: &str) -> (HttpResponse, Value) {
+    let response = HttpRequest::post(path, body).send(port(server));
+    let body = serde_json::from_str(&response.body).unwrap();
+    (response, body)
 }

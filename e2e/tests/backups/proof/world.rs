@@ -5,14 +5,10 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use e2e::{Clock, Member, client, process::page};
+use e2e::{Clock, Link, Member, client, process::page};
 use parking_lot::Mutex;
 use proto::etcdserverpb::{PutRequest, kv_client::KvClient};
-use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
-    net::TcpListener,
-    runtime::Runtime,
-};
+use tokio::runtime::Runtime;
 
 use super::super::*;
 
@@ -108,6 +104,7 @@ pub struct World {
     servers: Vec<Server>,
     pub store: Store,
     runtime: Runtime,
+    _link: Link,
     /// The clocks of the three members, then the archiver's.
     clocks: Vec<Clock>,
     partition: Arc<Mutex<Partition>>,
@@ -136,11 +133,12 @@ impl World {
         let clock = |number| Clock::new(folder.path().join(format!("clock{number}")));
         let clocks: Vec<Clock> = (0..=ARCHIVER_CLOCK).map(clock).collect();
         let partition = Arc::<Mutex<Partition>>::default();
+        let link = Link::to(&[], Duration::ZERO);
         // Starts a relay to `target` that stalls during the partition `blocked_by`, and returns the relay's URL.
         let relay_to = |target: &str, blocked_by: Partition| {
             let listen_url = free_url();
             let partition = Arc::clone(&partition);
-            relay(&runtime, &listen_url, target, move |_| {
+            link.relay(&listen_url, target, move |_| {
                 *partition.lock() == blocked_by
             });
             listen_url
@@ -152,8 +150,7 @@ impl World {
             let member = Member::new(Kind::Cairn, &format!("m{number}"));
             let listen_url = free_url();
             let partition = Arc::clone(&partition);
-            relay(
-                &runtime,
+            link.relay(
                 member.peer_url(),
                 &listen_url,
                 move |request_head| match *partition.lock() {
@@ -196,6 +193,7 @@ impl World {
             servers,
             store,
             runtime,
+            _link: link,
             clocks,
             partition,
             endpoints,
@@ -446,58 +444,5 @@ async fn put_keys_forever(url: String, writes: Arc<Mutex<Vec<Write>>>) {
             revision: header.map(|header| header.revision),
         });
         tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-}
-
-/// Forwards connections from `listen_url` to `target`. `is_cut` receives the start of a connection's HTTP request in
-/// lower case, which identifies the sender. The connection stalls while `is_cut` returns true.
-fn relay(
-    runtime: &Runtime,
-    listen_url: &str,
-    target: &str,
-    is_cut: impl Fn(&str) -> bool + Send + Sync + 'static,
-) {
-    let listener = runtime.block_on(TcpListener::bind(listen_url.replace("http://", "")));
-    let listener = listener.unwrap();
-    let target = target.replace("http://", "");
-    let is_cut = Arc::new(is_cut);
-    runtime.spawn(async move {
-        while let Ok((mut client, _)) = listener.accept().await {
-            let target = target.clone();
-            let is_cut = Arc::clone(&is_cut);
-            tokio::spawn(async move {
-                let mut server = tokio::net::TcpStream::connect(target).await?;
-                client.set_nodelay(true).and(server.set_nodelay(true))?;
-                let mut request_head = [0; 2048];
-                let length = client.peek(&mut request_head).await?;
-                let request_head = String::from_utf8_lossy(&request_head[..length]).to_lowercase();
-                let is_cut = || is_cut(&request_head);
-                let (from_client, to_client) = client.split();
-                let (from_server, to_server) = server.split();
-                tokio::select! {
-                    ended = forward(from_client, to_server, &is_cut) => ended,
-                    ended = forward(from_server, to_client, &is_cut) => ended,
-                }
-            });
-        }
-    });
-}
-
-/// Copies bytes until the end of the stream, and holds them back while `is_cut` returns true.
-async fn forward(
-    mut from: impl AsyncRead + Unpin,
-    mut to: impl AsyncWrite + Unpin,
-    is_cut: &impl Fn() -> bool,
-) -> std::io::Result<()> {
-    let mut buffer = vec![0; 1 << 16];
-    loop {
-        let length = from.read(&mut buffer).await?;
-        while is_cut() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        if length == 0 {
-            return Ok(());
-        }
-        to.write_all(&buffer[..length]).await?;
     }
 }

@@ -1,17 +1,8 @@
 //! How `cairn mcp` behaves when the store is down, a member fails, or a response is lost.
 
-use std::{
-    io::{Read, Write},
-    net::{Shutdown, TcpListener, TcpStream},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::SeqCst},
-    },
-    thread,
-};
+use std::time::Duration;
 
-use e2e::{Kind, Member, Server};
-use parking_lot::Mutex;
+use e2e::{Kind, Link, Member, Server};
 use serde_json::{Value, json};
 
 use super::{
@@ -86,101 +77,16 @@ fn wait_continues_on_another_member() {
     }
 }
 
-/// A TCP proxy in front of the store that can lose a response. When it is armed and sees [`LOSS_MARKER`] in a request,
-/// it forwards that request, but drops all further responses on that connection.
-struct Relay {
-    url: String,
-    is_armed: Arc<AtomicBool>,
-    connections: Arc<Mutex<Vec<TcpStream>>>,
-}
-
-/// A text that a test puts into the request whose response the [`Relay`] must lose.
+/// A text that a test puts into the request whose response must be lost.
 const LOSS_MARKER: &str = "lose-the-response";
-
-impl Relay {
-    fn start(store_address: &str) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let relay = Self {
-            url: format!("http://{}", listener.local_addr().unwrap()),
-            is_armed: Arc::default(),
-            connections: Arc::default(),
-        };
-        let store_address = store_address.trim_start_matches("http://").to_owned();
-        let is_armed = relay.is_armed.clone();
-        let connections = relay.connections.clone();
-
-        thread::spawn(move || {
-            for client in listener.incoming().map_while(Result::ok) {
-                // If this thread holds the last reference, the relay has been dropped.
-                if Arc::strong_count(&connections) == 1 {
-                    return;
-                }
-                let server = TcpStream::connect(&store_address).unwrap();
-                connections.lock().push(client.try_clone().unwrap());
-
-                let drops_responses = Arc::new(AtomicBool::new(false));
-                let is_armed = is_armed.clone();
-                let drops_responses_setter = drops_responses.clone();
-                // Forward all requests, but start dropping responses at the marked one.
-                forward(&client, &server, move |bytes| {
-                    let is_marked = bytes
-                        .windows(LOSS_MARKER.len())
-                        .any(|part| part == LOSS_MARKER.as_bytes());
-                    if is_marked && is_armed.swap(false, SeqCst) {
-                        drops_responses_setter.store(true, SeqCst);
-                    }
-                    true // Every request is forwarded.
-                });
-                forward(&server, &client, move |_| !drops_responses.load(SeqCst));
-            }
-        });
-        relay
-    }
-
-    fn close_connections(&self) {
-        let connections = std::mem::take(&mut *self.connections.lock());
-        for connection in connections {
-            let _ = connection.shutdown(Shutdown::Both);
-        }
-    }
-}
-
-impl Drop for Relay {
-    fn drop(&mut self) {
-        self.close_connections();
-        // The accepting thread ends when it holds the last reference to the list. Drop ours, and wake that thread.
-        self.connections = Arc::default();
-        let _ = TcpStream::connect(self.url.trim_start_matches("http://"));
-    }
-}
-
-/// Copies bytes from one socket to the other in a new thread, and drops those that `should_forward` rejects.
-fn forward(
-    from: &TcpStream,
-    to: &TcpStream,
-    should_forward: impl Fn(&[u8]) -> bool + Send + 'static,
-) {
-    let mut from = from.try_clone().unwrap();
-    let mut to = to.try_clone().unwrap();
-    to.set_nodelay(true).unwrap();
-    thread::spawn(move || {
-        let mut buffer = vec![0; 1 << 16];
-        while let Ok(count @ 1..) = from.read(&mut buffer) {
-            if should_forward(&buffer[..count]) && to.write_all(&buffer[..count]).is_err() {
-                break;
-            }
-        }
-        let _ = to.shutdown(Shutdown::Both);
-    });
-}
 
 #[test]
 fn change_with_lost_response_applies_once() {
     on_etcd_and_cairn(&[], |fixture| {
-        let relay = Relay::start(fixture.server.url());
+        let relay = Link::to(&[fixture.server.url().to_owned()], Duration::ZERO);
         let mcp = McpInstance::start(
             fixture.folder.path(),
-            &relay.url,
+            &relay.endpoints(),
             &["--command-timeout=50s"],
         );
         // Calls a tool, loses the store's response, and breaks the connection. Asserts that the retry writes nothing
@@ -194,7 +100,7 @@ fn change_with_lost_response_applies_once() {
                     .map(|found| found.mod_revision())
             };
             let before = mod_revision();
-            relay.is_armed.store(true, SeqCst);
+            relay.lose_response_to(LOSS_MARKER);
             let call = mcp.begin_call(tool, arguments);
             wait_until("the change is applied", || mod_revision() != before);
             let revision = mod_revision();

@@ -159,10 +159,10 @@ async fn refusal_has_etcd_message_and_retry_delay() {
     );
 
     // The REST gateway, the router and the hot path all charge the same account.
-    let (head, body) = post(&limited.server, "/v3/kv/put", r#"{"key": "aw=="}"#);
+    let (response, body) = post(&limited.server, "/v3/kv/put", r#"{"key": "aw=="}"#);
     assert!(
-        head.contains(" 429 ") && head.contains("\r\nretry-after: "),
-        "{head}"
+        response.status == 429 && response.headers.contains_key("retry-after"),
+        "{response:?}"
     );
     assert_eq!(
         body["details"][0]["violations"][0]["subject"],
@@ -506,12 +506,12 @@ async fn rate_limit_spares_listing_keys_of_small_lease() {
     // Use up the request rate.
     put_sized(limited.server.url(), "k", 1).await.unwrap();
     // (lease ID, whether its keys are listed, expected HTTP status)
-    for (id, lists_keys, status) in [(1, true, " 200 "), (2, false, " 200 "), (2, true, " 429 ")] {
-        let (head, _) = call(
+    for (id, lists_keys, status) in [(1, true, 200), (2, false, 200), (2, true, 429)] {
+        let (response, _) = call(
             "/v3/lease/timetolive",
             json!({"ID": id, "keys": lists_keys}),
         );
-        assert!(head.contains(status), "{id} {lists_keys}: {head}");
+        assert_eq!(response.status, status, "{id} {lists_keys}: {response:?}");
     }
 }
 
