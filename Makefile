@@ -14,7 +14,7 @@ CPU := $(or $(CPU_$(RELEASE_ARCH)),$(error RELEASE_ARCH is amd64 or arm64, not $
 RUST_TARGET := $(CPU)-unknown-linux-gnu
 export CROSS_COMPILE := $(CPU)-linux-gnu-
 export CARGO_TARGET_$(shell tr a-z- A-Z_ <<< $(RUST_TARGET))_LINKER := $(CROSS_COMPILE)gcc
-CROSS_PACKAGES := g++-$(subst _,-,$(CPU))-linux-gnu
+CROSS_NEEDS := cross=$(CPU)
 CROSS_FLAGS := --target $(RUST_TARGET)
 CROSS_SUFFIX := -$(RELEASE_ARCH)
 endif
@@ -28,12 +28,8 @@ export ROCKSDB_STATIC := 1
 CARGO_DENY := $(CACHE)/tools/cargo-deny-0.20.2/bin/cargo-deny
 CARGO_SBOM := $(CACHE)/tools/cargo-sbom-0.10.0/bin/cargo-sbom
 
-# What tests need beyond Rust, Go, make, git and .ci/build-tools. First what the Kubernetes of tests and demo is made of beside its Go
-# modules: containers, their network, and the commands in the image of tools. Then the library that makes clocks jump, the tools that
-# build a package and make certificates, two commands that a minimal Debian lacks (kill and curl), and strace, which delays syncs.
-DEBIAN_PACKAGES := containerd runc containernetworking-plugins nftables iproute2 busybox-static ca-certificates libfaketime dpkg-dev openssl procps curl strace chromium fonts-inter fonts-dejavu-core
-# Languages whose clients e2e runs, as command:package: any that is there will do.
-LANGUAGES := python3:python3 node:nodejs npm:npm javac:default-jdk-headless mvn:maven
+# A unit of RocksDB, or a large crate, takes 2 GB to compile. Many machines have more cores than that allows.
+export CARGO_BUILD_JOBS ?= $(shell awk -v cores=$$(nproc) '/^MemTotal/ { n = int($$2 / 1900000); print (n < 1 ? 1 : n < cores ? n : cores) }' /proc/meminfo)
 
 # What tests, lints and the demo are built with: the same packages and features each time, or cargo compiles dependencies again.
 export CARGO_FLAGS := --locked --workspace --all-features
@@ -56,99 +52,101 @@ fmt: ## Format every crate and Go package.
 	cargo fmt --all
 	gofmt -w e2e
 
-.PHONY: build-tools
-build-tools:
-	@.ci/build-tools protoc
+# What each target needs of the machine, in the words of .ci/needs. That of all goals is checked at once, before the first build.
+needs_of = $(if $(filter $(1),$(MAKECMDGOALS)),$(2))
+NEEDS = $(call needs_of,advisories,rust disk=5) \
+	$(call needs_of,run server release release-server rocksdb fuzz,server $(CROSS_NEEDS)) \
+	$(call needs_of,build check sim clippy,workspace) \
+	$(call needs_of,lint,workspace go) \
+	$(call needs_of,lint formats test deps,go command=shellcheck) \
+	$(call needs_of,tools lint-pins,go) \
+	$(call needs_of,images dist,workspace go images) \
+	$(call needs_of,dist,command=dpkg-shlibdeps:dpkg-dev command=ssh-keygen:openssh-client) \
+	$(call needs_of,bench bench-foreign bench-client scale pictures,workspace go command=strace) \
+	$(call needs_of,pictures,command=gnuplot:gnuplot-nox) \
+	$(call needs_of,screenshots,workspace go browser) \
+	$(call needs_of,record,workspace go history) \
+	$(call needs_of,demo k8s-up,workspace go kubernetes disk=25) \
+	$(call needs_of,etcd-suite,workspace go root command=ip:iproute2) \
+	$(call needs_of,deps test full soak e2e crash differential power operator-%,tests)
+
+.PHONY: needs
+needs:
+	@.ci/needs $(NEEDS) $(if $(filter full soak,$(MAKECMDGOALS)),$$(.ci/full needs $(SHARD) 2>/dev/null))
+	$(if $(RUST_TARGET),rustup target add $(RUST_TARGET))
 
 .PHONY: deps
-deps: build-tools ## Install the Debian packages that tests and the demo need (root).
-	@missing=$$(for package in $(DEBIAN_PACKAGES) $(CROSS_PACKAGES); do \
-		[ "$$(dpkg-query -W -f='$${Status}' $$package 2>/dev/null)" = 'install ok installed' ] || echo $$package; done; \
-		for language in $(LANGUAGES); do command -v $${language%%:*} >/dev/null || echo $${language##*:}; done; \
-		python3 -c 'import ensurepip' 2>/dev/null || echo python3-venv); \
-	if [ -n "$$missing" ]; then \
-		if [ $$EUID -ne 0 ] || ! command -v apt-get >/dev/null; then \
-			echo "This target needs Debian, and as root: apt-get install" $$missing >&2; \
-			echo "'make run' and 'make check' need neither." >&2; exit 1; fi; \
-		echo "installing" $$missing; \
-		apt-get update -qq; \
-		DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $$missing; \
-	fi
-	$(if $(RUST_TARGET),rustup target add $(RUST_TARGET))
+deps: needs ## Check this machine for the tests and the demo, and install the Debian packages that it lacks (root).
+
+# As in: make tools TOOLS='h2spec clients/java'
+TOOLS := gate
+.PHONY: tools
+tools: needs $(if $(filter cairn-%,$(TOOLS)),rocksdb) ## Build what the gate's tests run beside Cairn, such as etcd and Kubernetes, or the TOOLS of .ci/tools.
+	.ci/tools $(TOOLS)
 
 .PHONY: env
 env: ## Print what a shell needs to run cargo as make does: eval "$$(make -s env)".
 	@printf "export %s='%s'\n" CARGO_TARGET_DIR '$(CARGO_TARGET_DIR)' ROCKSDB_LIB_DIR '$(ROCKSDB_LIB_DIR)' ROCKSDB_STATIC 1
 
-$(ROCKSDB)/librocksdb.a: | build-tools
+.PHONY: rocksdb
+rocksdb: needs $(ROCKSDB)/librocksdb.a
+$(ROCKSDB)/librocksdb.a: | needs
 	env -u ROCKSDB_LIB_DIR CXX=$(CURDIR)/.ci/unity-cxx CARGO_TARGET_DIR=$(CACHE)/tools/target cargo build --locked $(CROSS_FLAGS) -p rocksdb
 	mkdir -p $(ROCKSDB)
 	cp "$$(ls -t $(CACHE)/tools/target/$(RUST_TARGET)/debug/build/librocksdb-sys-*/out/librocksdb.a | head -n 1)" $@.part
 	mv $@.part $@
 
-# go vet has the flags with which tests build the same packages, so that Go compiles them once.
 .PHONY: lint
-lint: deps $(ROCKSDB)/librocksdb.a $(CARGO_DENY) ## Formatting, wording, clippy, vet; licenses, bans, sources and advisories of the dependencies.
+lint: formats clippy lint-pins ## Formats, wording, shellcheck, clippy, vet, the Go modules and the workflows.
+	.ci/tools vet vet-rules
+
+.PHONY: formats
+formats: needs
 	cargo fmt --all --check
 	@unformatted=$$(gofmt -l e2e); if [ -n "$$unformatted" ]; then echo "gofmt these:" $$unformatted; exit 1; fi
-	cd e2e && go vet -trimpath ./... && go mod tidy -diff
-	cd e2e/actionlint && go mod tidy -diff && go tool actionlint ../../.github/workflows/*.yml
-	cd e2e/etcd35 && go mod tidy -diff
-	cd e2e/etcd3512 && go mod tidy -diff
-	cd e2e/etcd36 && go mod tidy -diff
-	cd e2e/h2spec && go mod tidy -diff
-	cd e2e/newest && go mod tidy -diff
-	cd e2e/s3 && go vet -trimpath ./gcs && go mod tidy -diff
-	cd e2e/suite && go mod tidy -diff
-	cd e2e/rules && go vet -trimpath '-gcflags=all=-dwarf=false -l' . && go mod tidy -diff
+	shellcheck --external-sources --severity=warning $(filter-out %.txt,$(wildcard .ci/*)) e2e/install/*.sh
 	.ci/words
+	.ci/full lint
 	.ci/advisories check
-	$(CARGO_DENY) --locked check bans licenses sources
+
+.PHONY: clippy
+clippy: rocksdb
 	cargo clippy $(CARGO_FLAGS) --all-targets -- -D warnings
 
+# `go mod tidy` downloads the dependencies of all tests of all dependencies, which no build needs. Those of k8s are gigabytes.
+.PHONY: lint-pins
+lint-pins: needs
+	for module in $(filter-out e2e/k8s/,$(dir $(wildcard e2e/go.mod e2e/*/go.mod))); do go -C $$module mod tidy -diff; done
+	.ci/tools actionlint
+	$(PROGRAMS)/tools/actionlint .github/workflows/*.yml
+
 .PHONY: advisories
-advisories: $(CARGO_DENY) ## Compare the dependencies with RustSec's database, which is fetched from GitHub, and record that for `make lint`.
+advisories: needs $(CARGO_DENY) ## Compare the dependencies with RustSec's database, which is fetched from GitHub, and with deny.toml; record that for the gate.
 	.ci/advisories refresh $(CARGO_DENY)
 
 .PHONY: build
-build: deps $(ROCKSDB)/librocksdb.a ## Build all programs, quickly; the last line says where the server is. `make release` builds what people run.
+build: rocksdb ## Build all programs, quickly; the last line says where the server is. `make release` builds what people run.
 	cargo build $(CARGO_FLAGS) $(AS_IN_TESTS) --bins
 	@echo $(PROGRAMS)/cairn
 
-# Profile-guided optimization needs clang of rustc's LLVM, and a server that runs on this machine. PGO=no leaves it out.
-export LLVM := $(shell rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
-PGO_PACKAGES := clang-$(LLVM) lld-$(LLVM) llvm-$(LLVM)
-# No `grep -q` here: it ends at the first match, and apt-cache then fails on the closed pipe if it is still writing.
-PGO ?= $(if $(RUST_TARGET),no,$(if $(shell apt-cache show $(PGO_PACKAGES) 2>/dev/null | grep '^Package: clang'),yes,no))
 # $(call split,built,name): the program without symbols, and its symbols beside it.
 split = $(CROSS_COMPILE)objcopy --only-keep-debug $(1) $(RELEASE)/$(2).debug && \
 	$(CROSS_COMPILE)objcopy --strip-all --add-gnu-debuglink=$(RELEASE)/$(2).debug $(1) $(RELEASE)/$(2) && echo $(RELEASE)/$(2)
 
 .PHONY: release
-release: release-server ## Build server and operator as people run them: fast and small, their symbols in files beside them (40 minutes; 15 with PGO=no).
-	cargo build --locked --release $(CROSS_FLAGS) -p operator --bins
+release: release-server ## Build server, operator and plugin as people run them: fast and small, their symbols in files beside them.
+	cargo build --locked --release $(CROSS_FLAGS) -p operator -p plugin --bins
 	@$(call split,$(CARGO_TARGET_DIR)/$(RUST_TARGET)/release/cairn-operator,cairn-operator)
+	@$(call split,$(CARGO_TARGET_DIR)/$(RUST_TARGET)/release/kubectl-cairn,kubectl-cairn)
 
 .PHONY: release-server
-release-server: deps $(ROCKSDB)/librocksdb.a
+release-server: rocksdb
 	@mkdir -p $(RELEASE)
-	@$(MAKE) --no-print-directory release-server-$(if $(filter yes,$(PGO)),trained,plain)
-
-.PHONY: release-server-plain
-release-server-plain:
-	@echo "building the server without profile-guided optimization, which needs $(PGO_PACKAGES) and this machine's architecture"
-	cargo build --locked --release $(CROSS_FLAGS) -p cairn --bins
+	cargo build --locked --release $(CROSS_FLAGS) -p cairn --bin cairn
 	@$(call split,$(CARGO_TARGET_DIR)/$(RUST_TARGET)/release/cairn,cairn)
 
-.PHONY: release-server-trained
-release-server-trained: bench-client
-	@$(MAKE) --no-print-directory deps DEBIAN_PACKAGES='$(PGO_PACKAGES)'
-	.ci/pgo $(CACHE)/pgo $(PROGRAMS)/bench --train
-	@$(call split,$(CACHE)/pgo/cairn,cairn)
-
 .PHONY: server
-server: ## Build only the server, for a first look, as target/cairn (no root, no Go).
-	@.ci/build-tools
+server: needs ## Build only the server, for a first look, as target/cairn (no root, no Go).
 	env -u ROCKSDB_LIB_DIR CXX=$(CURDIR)/.ci/unity-cxx cargo build --locked --profile quick -p cairn --bin cairn
 	@mkdir -p target && ln -sf $(abspath $(CARGO_TARGET_DIR))/quick/cairn target/cairn
 
@@ -159,25 +157,26 @@ run: server ## Build the server, and start it on port 2379 with its data in defa
 # These mount a file system, which needs root, or simulate for minutes. The gate runs them.
 NOT_IN_CHECK := --skip powerfs::tests --skip invariants_hold_under_random_faults
 .PHONY: check
-check: build-tools $(ROCKSDB)/librocksdb.a ## Check formats, wording and lints, and run the unit tests (no root, no Go).
+check: clippy ## Check formats, wording and lints, and run the unit tests (no root, no Go).
 	cargo fmt --all --check
 	.ci/words
-	cargo clippy $(CARGO_FLAGS) --all-targets -- -D warnings
 	PROPTEST_RNG_SEED=1 cargo test $(CARGO_FLAGS) --lib --quiet -- $(NOT_IN_CHECK)
 
 .PHONY: images
 images: build release ## Make the OCI archives of server, operator and test tools; no container engine is needed.
+	.ci/tools etcdctl etcdutl
 	CAIRN_PROGRAMS=$(RELEASE) $(K8S) images $(CACHE)/images
 
 # As in: make dist REPOSITORY=https://github.com/OWNER/cairn SIGNING_KEY=~/.ssh/release
 DIST := $(CACHE)/dist
 ARCHITECTURES := amd64 arm64
 .PHONY: dist
-dist: ## Write a signed release for ARCHITECTURES='amd64 arm64' to DIST: packages, images, charts, SBOMs and checksums.
+dist: needs ## Write a signed release for ARCHITECTURES='amd64 arm64' to DIST: packages, images, charts, SBOMs and checksums.
 	@MAKE='$(MAKE)' RELEASE=$(RELEASE) TOOLS=$(PROGRAMS) CARGO_SBOM=$(CARGO_SBOM) .ci/dist $(DIST) $(ARCHITECTURES)
 
 .PHONY: k8s-up
 k8s-up: build ## Start a Kubernetes of NODES=1 or 3 on STORE=cairn or etcd, in namespaces of its own (needs root).
+	.ci/tools kubernetes $(filter etcd,$(STORE)) $(if $(filter oldest,$(CAIRN_KUBERNETES)),node-oldest)
 	$(K8S) up --nodes $(NODES) --store $(STORE)
 
 .PHONY: k8s-down
@@ -185,46 +184,58 @@ k8s-down: ## Stop the Kubernetes of k8s-up, and delete its data.
 	@if [ -x $(K8S) ]; then $(K8S) down; else echo "nothing was built, so nothing runs"; fi
 
 .PHONY: demo
-demo: ## Show three servers, then the operator on a Kubernetes of three nodes, with a cluster that loses its leader.
-	@echo "The first demo takes about 40 minutes on two cores, nearly all of it for builds. Later ones take about three."
-	@echo "0. Build RocksDB and Cairn (in a first run: about 23 of the remaining 40 min)"
-	@$(MAKE) --no-print-directory build
+demo: build ## Show three servers, then the operator on a Kubernetes of three nodes, with a cluster that loses its leader.
+	.ci/tools kubernetes etcd35
 	@$(PROGRAMS)/demo
 
 .PHONY: demo-down
 demo-down: k8s-down ## Remove all that the demo started.
 
 .PHONY: test
-test: ## Run the gate: all lints, and all tests that are not ignored (root).
+test: needs ## Run the gate: the lints, and all tests that are not ignored (root).
 	@.ci/mirrored $(MAKE) --no-print-directory gate
 
 # What `test` runs, in a copy of the tree.
 .PHONY: gate
-gate: lint
-	@.ci/tests
+gate:
+	@.ci/gate
 
 # As in: make full SHARD='crash power'.
 SHARD :=
 .PHONY: full
-full: build ## Run the long checks (hours), or the shards that SHARD names. Results go to e2e/full.txt.
-	@.ci/full $(SHARD)
+full: needs ## Run the long checks with new seeds (hours), or the shards that SHARD names. Results go to e2e/full.txt.
+	@.ci/full full $(SHARD)
+
+.PHONY: soak
+soak: needs ## The same at full length: half a day.
+	@.ci/full soak $(SHARD)
+
+.PHONY: stale
+stale: ## List the shards that have not passed since their code changed.
+	@.ci/full stale $(SHARD)
+
+RECORDED = $(shell git rev-parse --verify '$(COMMIT)^{commit}' | cut -c1-7)
+.PHONY: record
+record: rocksdb ## Let the server of a released COMMIT write its data, flags and metrics to e2e/released.
+	.ci/tools etcd etcdctl cairn-$(or $(RECORDED),$(error set COMMIT to a commit of e2e/previous))
+	mkdir -p $(CACHE)/record && ln -sf $(PROGRAMS)/tools/cairn-$(RECORDED) $(CACHE)/record/cairn
+	CAIRN_PROGRAMS=$(CACHE)/record CAIRN_RECORD=$(CURDIR)/e2e/released/$(RECORDED) \
+		cargo test $(CARGO_FLAGS) --test e2e_tests -- --ignored --exact project::released::record
 
 .PHONY: e2e
-e2e: build ## Run the end-to-end tests whose names contain ONLY, as in: make e2e ONLY=tls::
+e2e: build tools ## Run the end-to-end tests whose names contain ONLY, as in: make e2e ONLY=tls::
 	cargo test $(CARGO_FLAGS) --test e2e_tests -- $(ONLY)
 
 # As in: make bench BENCH='--quick --only put-1,list-1000'
 BENCH := --keep e2e/bench/results/$(shell uname -m)-$(shell nproc)-cores.txt
 # The client must not be what is measured.
 .PHONY: bench-client
-bench-client: deps $(ROCKSDB)/librocksdb.a
+bench-client: rocksdb
 	@mkdir -p e2e/bench/results
-	cargo build $(CARGO_FLAGS) $(AS_IN_TESTS) --bin bench --config profile.dev.package.e2e.opt-level=3
-
-# Earlier commits are built without a profile, so the server that is compared with them is too.
-ifneq ($(filter --before,$(BENCH)),)
-PGO := no
-endif
+	.ci/tools etcd newest etcdctl etcdutl benchmark $(if $(filter --kubernetes,$(BENCH)),node kubeload) \
+		$(if $(filter --before,$(BENCH)),cairn-optimized-$(firstword $(shell .ci/previous list)))
+	cargo build $(CARGO_FLAGS) $(AS_IN_TESTS) --bin bench --config profile.dev.package.e2e.opt-level=3 \
+		--config profile.dev.package.e2e.codegen-units=1
 
 .PHONY: bench
 bench bench-foreign: export CAIRN_PROGRAMS = $(RELEASE)
@@ -244,8 +255,9 @@ pictures: release-server bench-client ## Draw the pictures of docs/reference/per
 
 .PHONY: screenshots
 screenshots: build ## Take a picture of each page of the console, and update the one in the manual.
+	.ci/tools clients/browser
 	mkdir -p $(CACHE)/screenshots
-	CAIRN_SCREENSHOTS=$(CACHE)/screenshots cargo test $(CARGO_FLAGS) --test e2e_tests -- pages_work_in_chromium
+	CAIRN_SCREENSHOTS=$(CACHE)/screenshots cargo test $(CARGO_FLAGS) --test e2e_tests -- --ignored pages_work_in_chromium
 	cp $(CACHE)/screenshots/space-light.png docs/pictures/console.png
 
 # As in: make scale SCALE=--quick
@@ -265,40 +277,43 @@ sim: build ## Simulate a cluster with faults for SEEDS=1000 seeds, or repeat SEE
 SUITE :=
 .PHONY: etcd-suite
 etcd-suite: build ## Run all of etcd's own client suite on Cairn, in all cluster shapes (about ten minutes).
+	.ci/tools etcd etcdctl etcdutl etcd-suite etcd-suite-sources
 	$(PROGRAMS)/etcd_suite $(SUITE)
 
 # Of `make crash`: rounds of faults; SEED=n says which ones.
 ROUNDS ?= 320
 .PHONY: crash
-crash: build ## Crash and pause members under load ROUNDS=320 times, and check linearizability (15 minutes).
+crash: build tools ## Crash and pause members under load ROUNDS=320 times, and check linearizability (15 minutes).
 	CAIRN_ROUNDS=$(ROUNDS) CAIRN_SEED=$(or $(SEED),1) cargo test $(CARGO_FLAGS) --test e2e_tests -- --nocapture crash::
 
 # Of `make differential`; SEED=n says which ones.
 REQUESTS ?= 200000
 .PHONY: differential
-differential: build ## Send REQUESTS=200000 random requests to Cairn and to etcd, and compare the responses.
+differential: build tools ## Send REQUESTS=200000 random requests to Cairn and to etcd, and compare the responses.
 	CAIRN_REQUESTS=$(REQUESTS) CAIRN_AUTH_REQUESTS=$$(($(REQUESTS) / 10)) CAIRN_SEED=$(or $(SEED),1) \
 		cargo test $(CARGO_FLAGS) --test e2e_tests -- --nocapture differential:: auth::
 
 # Of `make power`, of each kind; SEED=n says what they leave.
 CUTS ?= 500
 .PHONY: power
-power: build ## Simulate CUTS=500 power cuts under load, and as many during snapshot installs, takeovers and exports (root).
+power: build tools ## Simulate CUTS=500 power cuts under load, and as many during snapshot installs, takeovers and exports (root).
+	.ci/tools cairn-$(lastword $(shell .ci/previous list))
 	CAIRN_CUTS=$(CUTS) CAIRN_SEED=$(or $(SEED),1) cargo test $(CARGO_FLAGS) --test e2e_tests -- --nocapture --include-ignored power:: power_transfers::
 
 # Of `make operator-faults`: lives of random events and faults; SEED=n says which ones. ONLY=certificates:: is a part of it.
 LIVES ?= 5000
 .PHONY: operator-faults
-operator-faults: build ## Test the operator with LIVES=5000 random event sequences, and with a fault at each call of each scenario (hours).
+operator-faults: build tools ## Test the operator with LIVES=5000 random event sequences, and with a fault at each call of each scenario (hours).
 	CAIRN_LIVES=$(LIVES) CAIRN_SEED=$(or $(SEED),0) CAIRN_FAULTS=all \
 		cargo test $(CARGO_FLAGS) --test operator_tests -- --nocapture --include-ignored --skip cost:: model::$(ONLY)
 
 .PHONY: operator-e2e
-operator-e2e: build ## Test the operator on a real Kubernetes: node failures, volumes, damaged data, certificates, upgrades (an hour, root).
+operator-e2e: build tools ## Test the operator on a real Kubernetes: node failures, volumes, damaged data, certificates, upgrades (an hour, root).
+	.ci/tools $(foreach commit,$(shell .ci/previous list | sed -n '1p; $$p'),cairn-$(commit) cairn-operator-$(commit))
 	cargo test $(CARGO_FLAGS) --test e2e_tests -- --ignored --nocapture --test-threads=1 operator::
 
 .PHONY: operator-cost
-operator-cost: build ## Measure the operator's memory and requests with 200 clusters in the model and 20 at a real API server (eight minutes, root).
+operator-cost: build tools ## Measure the operator's memory and requests with 200 clusters in the model and 20 at a real API server (eight minutes, root).
 	cargo test $(CARGO_FLAGS) --test operator_tests -- --ignored --nocapture --test-threads=1 cost::
 
 # Of `make fuzz`: which parsers (all when none is named), and seconds for each.
@@ -310,7 +325,7 @@ FUZZ_FLAGS := --cfg fuzzing -Ccodegen-units=1 -Cpasses=sancov-module -Cllvm-args
 	-Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table -Cllvm-args=-sanitizer-coverage-trace-compares
 FUZZ_HOST = $(shell rustc -vV | sed -n 's/^host: //p')
 .PHONY: fuzz
-fuzz: deps $(ROCKSDB)/librocksdb.a ## Fuzz each parser for a minute, or one as in TARGET=apply SECONDS=600. Failing inputs go to server/testing/fuzz/found.
+fuzz: rocksdb ## Fuzz each parser for a minute, or one as in TARGET=apply SECONDS=600. Failing inputs go to server/testing/fuzz/found.
 	CARGO_TARGET_DIR=$(FUZZ)/target RUSTFLAGS='$(FUZZ_FLAGS)' cargo build --locked --config profile.dev.opt-level=3 -p fuzz --target $(FUZZ_HOST)
 	@for target in $(TARGET); do \
 		echo "== $$target"; mkdir -p server/testing/fuzz/found/$$target $(FUZZ)/corpus/$$target; \

@@ -14,7 +14,7 @@ concurrency:
 jobs:
   gate:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 150
     # The gate wants Debian and root. It starts a Kubernetes in namespaces of its own, so the container is privileged.
     container:
       image: rust:1.95-bookworm
@@ -25,7 +25,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # Tests of upgrades build the released commits.
+          # Tests read the charts of released commits.
           fetch-depth: 0
           persist-credentials: false
       - uses: actions/setup-go@v6
@@ -33,3 +33,8 @@ jobs:
           go-version-file: e2e/go.mod
           cache-dependency-path: e2e/**/go.sum
       - run: .ci/run
+      # The linters of the workflows and of the console's scripts. The latter refuse the Node of Debian 12.
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 22
+      - run: eval "$(make -s env)" && .ci/mirrored make full SHARD='pins console'

@@ -1,9 +1,8 @@
 //! Runs the helm that `k8s/go.mod` pins, with a temporary home.
 
 use std::{
-    path::{Path, PathBuf},
+    path::Path,
     process::{Command, Output},
-    sync::OnceLock,
 };
 
 /// Runs helm with a private cache and without a Kubernetes. For commands that need one, use
@@ -24,9 +23,8 @@ pub struct HelmOutput {
 }
 
 impl Helm {
-    /// Builds helm, which Go's cache makes cheap after the first time.
+    /// A helm with an empty home folder.
     pub fn new() -> Self {
-        build_helm_once();
         Self {
             home: tempfile::tempdir().unwrap(),
         }
@@ -38,7 +36,7 @@ impl Helm {
         arguments: impl IntoIterator<Item = I>,
     ) -> HelmOutput {
         let home = self.home.path();
-        let output = Command::new(build_helm_once())
+        let output = Command::new(crate::tool("helm"))
             .args(arguments)
             .current_dir(root())
             .env_clear()
@@ -70,10 +68,4 @@ fn to_helm_output(output: Output) -> HelmOutput {
 /// The root folder of the repository.
 pub fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
-}
-
-/// The path of helm, which is built on the first call.
-fn build_helm_once() -> &'static Path {
-    static BINARY: OnceLock<PathBuf> = OnceLock::new();
-    BINARY.get_or_init(|| crate::k8s::build_helm().unwrap())
 }

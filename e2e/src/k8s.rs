@@ -1,7 +1,7 @@
 //! A real Kubernetes on this machine, for tests and for development.
 //! Each one, with its control plane and its nodes, is called an instance.
 //!
-//! `binaries` builds it from Go modules. `api` is a standalone kube-apiserver, and `cluster` is the handle for tests.
+//! `.ci/tools` builds it from Go modules. `api` is a standalone kube-apiserver, and `cluster` is the handle for tests.
 //! `supervise` is the only process outside the Linux namespaces: it creates the instance's folder and control groups,
 //! starts the rest and cleans up. Inside, `control` is the init process of the control plane and `node` that of each
 //! node. `config`, `certs` and `layout` define the files, and `images` builds the images for pods. Start reading in
@@ -10,7 +10,6 @@
 //! No packet leaves the instance: its Linux namespaces have no link to the host's network.
 
 mod api;
-mod binaries;
 mod certs;
 mod cgroups;
 mod cluster;
@@ -26,11 +25,11 @@ mod recycle;
 mod supervise;
 
 pub use api::ApiServer;
-pub use binaries::{build, build_helm, build_kubernetes};
 pub use cluster::{Kubernetes, Output};
 pub use control::run_control_plane;
 pub use images::{Entry, Image, cairn_image, operator_image, tools_image};
 pub use layout::{CONTROL_PLANE_IP, Layout, Store};
+pub use machine::HOST_SYSCTLS;
 pub use node::run_node;
 pub use recycle::recycle_volumes;
 pub use supervise::{Options, down, supervise, up};

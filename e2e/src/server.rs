@@ -448,13 +448,11 @@ impl Drop for Server {
     }
 }
 
-/// The path of the binary for a kind of server. Releases of Cairn and etcd are built on first use.
+/// The path of the binary for a kind of server.
 pub fn program(kind: Kind) -> PathBuf {
     match kind {
         Kind::Cairn => programs_folder().join("cairn"),
-        Kind::CairnRelease(release) => release
-            .program("cairn")
-            .expect("this git clone contains the release's commit"),
+        Kind::CairnRelease(release) => release.program("cairn"),
         Kind::Etcd => tool("etcd"),
         Kind::Etcd36 => tool("etcd36"),
         Kind::Etcd35 => tool("etcd35"),

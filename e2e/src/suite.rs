@@ -6,14 +6,14 @@ use std::{
     fs::{self, File},
     io,
     os::unix::fs::symlink,
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::{Child, Command, ExitStatus, Stdio},
     sync::Mutex,
     thread,
     time::{Duration, Instant},
 };
 
-use crate::{Kind, program, target_folder, tool};
+use crate::{Kind, program, tool};
 
 /// The number of tests that run in parallel.
 const PARALLEL_TESTS: usize = 3;
@@ -94,33 +94,12 @@ pub fn second_try_remark(outcomes: &[Outcome]) -> Option<String> {
 }
 
 impl Suite {
-    /// Builds etcd's client test suite for one kind of server. With `is_minimal`, it skips the clusters that generate
+    /// Sets up etcd's client test suite for one kind of server. With `is_minimal`, it skips the clusters that generate
     /// their own certificates, and runs only on one member, and on three members with certificates.
     ///
     /// # Panics
-    /// If the build fails.
+    /// If a tool is missing.
     pub fn new(kind: Kind, is_minimal: bool) -> Self {
-        let pinning_module_folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("suite");
-        let package = "go.etcd.io/etcd/tests/v3";
-        let binary = target_folder().join("tools").join("etcd-suite.test");
-        fs::create_dir_all(binary.parent().unwrap()).unwrap();
-        let build_status = Command::new("go")
-            .args(["test", "-c", "-trimpath", "-tags", "e2e", "-o"])
-            .arg(&binary)
-            .arg(format!("{package}/common"))
-            .current_dir(&pinning_module_folder)
-            .status();
-        assert!(build_status.unwrap().success(), "the suite does not build");
-
-        // Find etcd's test module in Go's module cache. It contains the fixtures.
-        let list_output = Command::new("go")
-            .args(["list", "-m", "-f", "{{.Dir}}", package])
-            .current_dir(&pinning_module_folder)
-            .output()
-            .unwrap();
-        assert!(list_output.status.success(), "{list_output:?}");
-        let etcd_tests_folder = String::from_utf8(list_output.stdout).unwrap();
-
         // The suite runs whichever program is named `etcd` in this folder.
         let programs_folder = tempfile::tempdir().unwrap();
         let link = |name: &str, target: PathBuf| {
@@ -130,9 +109,9 @@ impl Suite {
         link("etcdctl", tool("etcdctl"));
         link("etcdutl", tool("etcdutl"));
         Self {
-            binary,
+            binary: tool("etcd-suite"),
             programs_folder,
-            fixtures: Path::new(etcd_tests_folder.trim()).join("fixtures"),
+            fixtures: tool("etcd-suite-sources").join("fixtures"),
             is_minimal,
         }
     }

@@ -2,7 +2,6 @@
 
 pub(crate) mod compaction;
 pub(crate) mod differential;
-pub(crate) mod etcd_suite;
 pub(crate) mod etcdctl;
 pub(crate) mod hash;
 pub(crate) mod http2;

@@ -7,7 +7,9 @@ use std::{
 };
 
 use axum::{Json, Router, extract::State, http::StatusCode, routing::get};
+use e2e::HttpProxy;
 use serde_json::{Value, json};
+use tempfile::NamedTempFile;
 use tokio::{net::TcpListener, process::Command};
 
 /// The operator's program, started under `name` as if through a link of that name.
@@ -68,6 +70,65 @@ fn a_closed_pipe_is_no_error() {
     }
 }
 
+/// A kubeconfig with the context `test` for this cluster.
+fn write_kubeconfig(cluster: &Value) -> NamedTempFile {
+    let kubeconfig = NamedTempFile::new().unwrap();
+    let config = json!({
+        "apiVersion": "v1", "kind": "Config",
+        "clusters": [{ "name": "test", "cluster": cluster }],
+        "users": [{ "name": "test", "user": {} }],
+        "contexts": [
+            { "name": "test", "context": { "cluster": "test", "user": "test", "namespace": "prod" } },
+        ],
+    });
+    fs::write(&kubeconfig, config.to_string()).unwrap();
+    kubeconfig
+}
+
+#[tokio::test]
+async fn proxy_is_chosen_as_kubectl_does() {
+    let proxy = HttpProxy::start();
+    let url = proxy.url();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    // The server speaks no TLS, so each program fails at once, after it has connected.
+    tokio::spawn(async move { axum::serve(listener, Router::new()).await });
+
+    let remote = HttpProxy::HOST;
+    // The server's host, `proxy-url`, HTTPS_PROXY, NO_PROXY, and whether the proxy is used.
+    for case @ (host, configured, variable, exceptions, is_proxied) in [
+        (remote, "", &*url, "", true),
+        (remote, "", url.trim_start_matches("http://"), "", true),
+        (remote, "", &url, "127.0.0.1,<local>,", true),
+        (remote, "", &url, ",example.org, 0.0.0.0/8", false),
+        (remote, "", &url, &format!("{remote}:{port}"), false),
+        (remote, "", &url, "example.org,*", false),
+        (remote, &url, "", remote, true),
+        ("127.0.0.1", "", &url, "", false),
+        ("127.0.0.1", &url, "", "", true),
+    ] {
+        let server = format!("https://{host}:{port}");
+        let kubeconfig = write_kubeconfig(&json!({ "server": server, "proxy-url": configured }));
+        let mut kubectl = std::process::Command::new(e2e::tool("node"));
+        kubectl
+            .arg0("kubectl")
+            .env_clear()
+            .args(["get", "--raw=/", "--token=t"]);
+        let plugin = program_started_as("kubectl-cairn", &["status", "db"]);
+
+        for (mut command, error) in [(kubectl, "HTTP response"), (plugin, "corrupt message")] {
+            command
+                .arg("--context=test")
+                .env("KUBECONFIG", kubeconfig.path());
+            command.envs([("HTTPS_PROXY", variable), ("no_proxy", exceptions)]);
+            let output = Command::from(command).output().await.unwrap();
+            let has_connected = String::from_utf8_lossy(&output.stderr).contains(error);
+            assert!(has_connected, "{case:?}: {output:?}");
+            assert_eq!(!proxy.take().is_empty(), is_proxied, "{case:?}: {output:?}");
+        }
+    }
+}
+
 /// The EtcdCluster that the fake API server stores.
 type Cluster = Arc<Mutex<Value>>;
 
@@ -113,16 +174,7 @@ async fn concurrent_annotation_change_is_kept() {
     let server = format!("http://{}", listener.local_addr().unwrap());
     tokio::spawn(async move { axum::serve(listener, router).await });
 
-    let kubeconfig = tempfile::NamedTempFile::new().unwrap();
-    let config = json!({
-        "apiVersion": "v1", "kind": "Config",
-        "clusters": [{ "name": "test", "cluster": { "server": server } }],
-        "users": [{ "name": "test", "user": {} }],
-        "contexts": [
-            { "name": "test", "context": { "cluster": "test", "user": "test", "namespace": "prod" } },
-        ],
-    });
-    fs::write(&kubeconfig, config.to_string()).unwrap();
+    let kubeconfig = write_kubeconfig(&json!({ "server": server }));
 
     // The plugin is asked to replace db-1, by the name of its pod. Its first patch conflicts with a concurrent request
     // to replace db-0, so it must read the cluster again and keep both members in the annotation.

@@ -134,7 +134,7 @@ fn run(command: Command) -> Result<()> {
         Command::Crash { node } => Kubernetes::attach()?.crash_node(node),
         Command::Return { node } => Kubernetes::attach()?.restart_node(node),
         Command::Images { folder, only } => write_images(&folder, &only),
-        Command::BuildHelm => k8s::build_helm().map(|path| println!("{}", path.display())),
+        Command::BuildHelm => build_helm(),
         Command::Supervise {
             dir,
             nodes,
@@ -169,6 +169,14 @@ fn exec_command_line(command_line: &[OsString]) -> Result<()> {
     let mut command = kubernetes.user_command(program);
     command.args(arguments);
     Err(kubernetes.become_program(command))
+}
+
+fn build_helm() -> Result<()> {
+    let mut tools = std::process::Command::new(e2e::root().join(".ci/tools"));
+    tools.env("CARGO_TARGET_DIR", e2e::target_folder().join(".."));
+    anyhow::ensure!(tools.arg("helm").status()?.success(), "helm does not build");
+    println!("{}", e2e::tool("helm").display());
+    Ok(())
 }
 
 fn load_image_archives(archives: &[PathBuf]) -> Result<()> {

@@ -11,10 +11,7 @@ use std::{
 use anyhow::Result;
 
 use crate::{
-    k8s::{
-        binaries, certs, config,
-        layout::{Layout, Store},
-    },
+    k8s::{certs, config, layout::Layout},
     process::Process,
     server::free_port,
 };
@@ -29,17 +26,15 @@ pub struct ApiServer {
 }
 
 impl ApiServer {
-    /// Builds and starts kube-apiserver, and does not wait. Certificates in `folder` from an earlier start are reused.
+    /// Starts kube-apiserver, and does not wait. Certificates in `folder` from an earlier start are reused.
     /// `etcd_urls` are the client URLs of the members in which it keeps its objects.
     pub fn start(folder: &Path, etcd_urls: &[&str], flags: &[&str]) -> Result<Self> {
-        // The caller runs the store. `Store::Cairn` only avoids building etcd.
-        binaries::build_kubernetes(Store::Cairn)?;
         let layout = Layout::new(folder)?;
         if !layout.program(PROGRAM).exists() {
             fs::create_dir_all(layout.path("bin"))?;
             fs::create_dir_all(layout.path("pki"))?;
             // One binary contains all of Kubernetes. Its name selects the component.
-            symlink(binaries::kubernetes_binary()?, layout.program(PROGRAM))?;
+            symlink(config::kubernetes_binary()?, layout.program(PROGRAM))?;
             let node_count = 0;
             certs::write(&layout, node_count)?;
         }

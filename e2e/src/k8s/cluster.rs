@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use crate::{
     k8s::{
-        binaries, images,
+        images,
         layout::{Layout, Store, bridge_link, node_name},
         node, process,
         supervise::{self, KEEP_LOGS, Options, TEMP_FOLDER_PREFIX},
@@ -53,11 +53,8 @@ pub struct Kubernetes {
 }
 
 impl Kubernetes {
-    /// Builds what is needed, starts a Kubernetes instance with `nodes` nodes in a temporary folder, and waits until it
-    /// is ready.
+    /// Starts a Kubernetes instance with `nodes` nodes in a temporary folder, and waits until it is ready.
     pub fn start(nodes: usize, store: Store) -> Result<Self> {
-        binaries::build_kubernetes(store)?;
-        binaries::build_helm()?;
         let parent = std::env::temp_dir();
         supervise::remove_orphaned_folders(&parent)?;
 

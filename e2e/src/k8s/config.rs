@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::symlink, path::Path};
 use anyhow::{Context, Result};
 
 use crate::k8s::{
-    binaries, certs, images,
+    certs, images,
     layout::{
         API_PORT, CONTROL_PLANE_IP, Instance, LARGE_VOLUME_SIZE, Layout, POD_CIDR, Store,
         VOLUME_SIZE, VOLUMES_PER_NODE, node_address, node_name, node_pod_cidr,
@@ -54,7 +54,7 @@ pub fn write(layout: &Layout, instance: &Instance) -> Result<()> {
         initial_objects(layout, instance.node_count),
     )?;
 
-    let pause_image = images::pause_image(&binaries::folder().join("pause"))?;
+    let pause_image = images::pause_image(&crate::tool("pause"))?;
     pause_image.write(&layout.images_folder().join("pause.tar"))?;
     for node_number in 1..=instance.node_count {
         write_node_files(layout, instance, node_number)?;
@@ -66,10 +66,18 @@ pub fn write(layout: &Layout, instance: &Instance) -> Result<()> {
 const RESOLV_CONF: &str = "nameserver 10.99.0.1\n\
     search default.svc.cluster.local svc.cluster.local cluster.local\noptions ndots:5\n";
 
+/// The binary that contains all of Kubernetes, in the version that `CAIRN_KUBERNETES` selects.
+pub fn kubernetes_binary() -> Result<std::path::PathBuf> {
+    match std::env::var("CAIRN_KUBERNETES").as_deref() {
+        Ok("oldest") => Ok(crate::tool("node-oldest")),
+        Err(_) | Ok("newest") => Ok(crate::tool("node")),
+        Ok(other) => anyhow::bail!("CAIRN_KUBERNETES={other}: use oldest or newest"),
+    }
+}
+
 /// Fills the Kubernetes instance's `bin` folder with symbolic links to the built programs.
 fn link_programs(layout: &Layout, store: Store) -> Result<()> {
-    let tools_folder = binaries::folder();
-    let kubernetes_binary = binaries::kubernetes_binary()?;
+    let kubernetes_binary = kubernetes_binary()?;
     let link = |target: &Path, name: &str| {
         let link_path = layout.program(name);
         symlink(target, &link_path).with_context(|| format!("no link {}", link_path.display()))
@@ -77,12 +85,12 @@ fn link_programs(layout: &Layout, store: Store) -> Result<()> {
     for component in COMPONENTS {
         link(&kubernetes_binary, component)?;
     }
-    link(&tools_folder.join("dns"), "coredns")?;
-    link(&tools_folder.join("helm"), "helm")?;
-    link(&tools_folder.join("etcdctl"), "etcdctl")?;
+    link(&crate::tool("dns"), "coredns")?;
+    link(&crate::tool("helm"), "helm")?;
+    link(&crate::tool("etcdctl"), "etcdctl")?;
     match store {
         Store::Cairn => link(&crate::programs_folder().join("cairn"), "store"),
-        Store::Etcd => link(&tools_folder.join("etcd"), "store"),
+        Store::Etcd => link(&crate::tool("etcd"), "store"),
     }
 }
 

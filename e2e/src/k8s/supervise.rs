@@ -19,10 +19,10 @@ use tokio::{
 };
 
 use crate::k8s::{
-    binaries, cgroups, config,
+    cgroups, config,
     control::self_in_new_namespaces,
     layout::{Instance, Layout, Store, check_nodes},
-    process,
+    machine, process,
 };
 
 /// The programs that a Kubernetes instance needs on the host, as (program, Debian package).
@@ -37,7 +37,7 @@ const REQUIRED_PROGRAMS: [(&str, &str); 9] = [
     ("runc", "runc"),
     ("busybox", "busybox-static"),
 ];
-/// Timeout for a start, not counting the build.
+/// Timeout for a start.
 const START_TIMEOUT: Duration = Duration::from_secs(420);
 /// Timeout for a Kubernetes instance to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -73,6 +73,7 @@ pub fn supervise(options: &Options) -> Result<()> {
     };
     check_nodes(options.nodes)?;
     check_prerequisites()?;
+    machine::load_bridge_filter()?;
     cgroups::remove_orphaned()?;
 
     let layout = Layout::new(&options.dir)?;
@@ -362,16 +363,11 @@ pub fn up(nodes: usize, store: Store) -> Result<()> {
     check_nodes(nodes)?;
     let options = user_options(nodes, store)?;
     let layout = Layout::new(&options.dir)?;
-    // Fail early if a Kubernetes instance is running. The supervisor takes the lock too, but only after minutes of
-    // building.
+    // The supervisor takes the lock too, but by then the folder of a running instance would be removed.
     if let Some(lock_path) = &options.lock {
         drop(lock(lock_path)?);
     }
     check_prerequisites()?;
-
-    println!("building Kubernetes (minutes for the first time)");
-    binaries::build_kubernetes(store)?;
-    binaries::build_helm()?;
 
     println!("starting {nodes} node(s) on {store:?}");
     remove_folder(layout.root())?;
@@ -415,7 +411,7 @@ pub fn send_command(supervisor: &mut Child, command: u8) {
 fn write_wrappers(layout: &Layout, k8s_program: &Path) -> Result<PathBuf> {
     use std::os::unix::fs::{PermissionsExt, symlink};
     let plugin = layout.program("kubectl-cairn");
-    symlink(k8s_program.with_file_name("cairn-operator"), plugin)?;
+    symlink(k8s_program.with_file_name("kubectl-cairn"), plugin)?;
 
     let folder = layout.root().with_file_name("bin");
     fs::create_dir_all(&folder)?;

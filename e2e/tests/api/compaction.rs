@@ -185,9 +185,19 @@ async fn assert_same_history(servers: [&Server; 2], revisions: [i64; 3]) {
 }
 
 /// Cairn compacts a long history with RocksDB range deletions, which must spare keys that are written meanwhile.
-/// The previous release must be able to read the result, so that a rollback works.
 #[tokio::test(flavor = "multi_thread")]
 async fn long_compaction_keeps_concurrent_writes() {
+    compact_amid_writes(Kind::Cairn).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs an earlier release: make full SHARD=releases"]
+async fn long_compaction_survives_a_rollback() {
+    compact_amid_writes(Kind::CairnRelease(previous::newest())).await;
+}
+
+/// In the end, a server of the kind `reader` opens the compacted data.
+async fn compact_amid_writes(reader: Kind) {
     const KEY_COUNT: usize = 20_000;
     const TXN_KEYS: usize = 100;
     // The newest revision after every key has been written twice.
@@ -223,25 +233,18 @@ async fn long_compaction_keeps_concurrent_writes() {
     assert_same_history([&etcd, &cairn], revisions).await;
     assert!(cairn.stop().success());
 
-    let release = previous::newest();
-    if release.program("cairn").is_none() {
-        return println!("{} is not in this clone: not tried", release.commit());
-    }
-    let previous_release = Server::start(Kind::CairnRelease(release), cairn_folder.path(), &[]);
-    assert_same_history([&etcd, &previous_release], revisions).await;
+    let reopened = Server::start(reader, cairn_folder.path(), &[]);
+    assert_same_history([&etcd, &reopened], revisions).await;
 }
 
 /// The two versions take turns on one data directory. Up to 0.2.2, a release leaves a gap in the index of changes.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs an earlier release: make full SHARD=releases"]
 async fn history_survives_upgrades_and_rollbacks() {
     const TXN_KEYS: usize = 100;
-    let release = previous::newest();
-    if release.program("cairn").is_none() {
-        return println!("{} is not in this clone: not tried", release.commit());
-    }
     let [etcd_folder, cairn_folder] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let etcd = Server::start(Kind::Etcd, etcd_folder.path(), &[]);
-    let old = Kind::CairnRelease(release);
+    let old = Kind::CairnRelease(previous::BEFORE_INDEX_OF_CHANGES);
 
     // One transaction is less than a chunk of the index, which the next start can make up for. Ten are more.
     let turns = [

@@ -60,6 +60,7 @@ fn range_request(key: &'static str) -> RangeRequest {
 }
 
 #[test]
+#[ignore = "needs h2spec: make full SHARD=h2spec"]
 fn h2spec_passes_except_invalid_preface() {
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(

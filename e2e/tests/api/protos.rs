@@ -16,11 +16,7 @@ const NO_JOINT_CHANGES: &str =
 
 /// Describes etcd's definitions, one line for each message, field, enum value and RPC.
 fn etcd_definitions() -> BTreeSet<String> {
-    let output = Command::new("go")
-        .args(["run", "-trimpath", "./prototool"])
-        .current_dir(env!("CARGO_MANIFEST_DIR"))
-        .output()
-        .unwrap();
+    let output = Command::new(e2e::tool("prototool")).output().unwrap();
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{error}");
     let text = String::from_utf8(output.stdout).unwrap();

@@ -1,26 +1,15 @@
 //! Archives in Google Cloud Storage and in Azure Blob Storage. Azure's is its emulator, Azurite. Google's is the S3
 //! server behind `s3/gcs`.
 
-use std::sync::LazyLock;
-
 use aws_lc_rs::hmac;
 use base64::{Engine, prelude::BASE64_STANDARD};
-use e2e::root;
 use rand::{RngCore, SeedableRng, rngs::StdRng};
 use serde_json::json;
 
 use super::*;
-use crate::clients::libraries::{fetch_pinned, install_npm_packages};
 
 pub(super) const AZURE_ACCOUNT: &str = "cairn";
 const AZURE_KEY: &[u8] = b"the key of the storage account";
-
-static AZURITE: LazyLock<PathBuf> = LazyLock::new(|| {
-    let pinned = ["package.json", "package-lock.json"];
-    let sources = root().join("e2e/clients/azurite");
-    fetch_pinned(&sources, &pinned, install_npm_packages)
-        .join("node_modules/azurite/dist/src/blob/main.js")
-});
 
 /// The key file of a Google service account.
 pub fn google_key() -> String {
@@ -103,7 +92,7 @@ impl Store {
         let key = BASE64_STANDARD.encode(AZURE_KEY);
         let mut command = Command::new("node");
         command
-            .arg(&*AZURITE)
+            .arg(tool("clients/azurite").join("node_modules/azurite/dist/src/blob/main.js"))
             .args(["--blobPort", &port.to_string()])
             .args(["--inMemoryPersistence", "--disableTelemetry"])
             .args(flags)
@@ -225,6 +214,7 @@ fn google_cloud_storage_holds_an_archive() {
 }
 
 #[test]
+#[ignore = "needs Azurite: make full SHARD=clouds"]
 fn azure_blob_storage_holds_an_archive() {
     let folder = tempfile::tempdir().unwrap();
     let store = Store::azure(folder.path(), &[]);
@@ -232,6 +222,7 @@ fn azure_blob_storage_holds_an_archive() {
 }
 
 #[test]
+#[ignore = "needs Azurite: make full SHARD=clouds"]
 fn azure_signatures_work_and_stay_secret() {
     let folder = tempfile::tempdir().unwrap();
     let mut store = Store::azure(folder.path(), &[]);

@@ -328,6 +328,7 @@ fn azure_token() -> String {
 }
 
 #[test]
+#[ignore = "needs Azurite: make full SHARD=clouds"]
 fn azure_identities_are_used_when_asked_for_and_renewed() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();

@@ -6,7 +6,7 @@ mod patroni;
 mod tooz;
 
 use std::{
-    path::{Path, PathBuf},
+    path::PathBuf,
     time::{Duration, Instant},
 };
 
@@ -17,7 +17,7 @@ use e2e::{
     tool,
 };
 
-use crate::clients::libraries::{fetch_pinned, install_python_packages, write_tls_files};
+use crate::clients::libraries::write_tls_files;
 
 /// How long an application may take for a step on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -131,8 +131,7 @@ impl Cluster {
 
 /// The `bin` folder of a Python virtual environment with the packages that the applications need.
 fn python_bin_folder() -> PathBuf {
-    let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("applications");
-    fetch_pinned(&sources, &["requirements.txt"], install_python_packages).join("venv/bin")
+    tool("applications").join("venv/bin")
 }
 
 /// Polls until `observe` returns `expected`.

@@ -7,19 +7,16 @@ use std::{
     fs::{self, File},
     path::{Path, PathBuf},
     process::{Command, Stdio},
-    sync::LazyLock,
     time::{Duration, Instant},
 };
 
 use e2e::{
     Authority, CertificateSpec, Etcdctl, KeyFiles, Kind, Member, Server, etcdctl::assert_success,
-    replace, target_folder, tool,
+    replace, tool,
 };
 
 /// How long a program may take on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(240);
-/// Timeout for downloading a program's dependencies.
-pub(crate) const FETCH_TIMEOUT: Duration = Duration::from_secs(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const ROOT_PASSWORD: &str = "rootpw";
@@ -180,86 +177,6 @@ fn sources(language: &str) -> PathBuf {
         .join(language)
 }
 
-/// Returns a cached folder with the dependencies that the `lock_files` in `sources` name. Whenever those files have
-/// changed, the folder is recreated with copies of them, and `fetch` fills it.
-pub(crate) fn fetch_pinned(sources: &Path, lock_files: &[&str], fetch: impl Fn(&Path)) -> PathBuf {
-    let folder = target_folder()
-        .join("clients")
-        .join(sources.file_name().unwrap());
-    let lock_contents: String = lock_files
-        .iter()
-        .map(|lock_file| fs::read_to_string(sources.join(lock_file)).unwrap())
-        .collect();
-    // The stamp file holds the contents of the lock files at the last successful fetch.
-    let stamp = folder.join("done");
-    if fs::read_to_string(&stamp).is_ok_and(|installed| installed == lock_contents) {
-        return folder;
-    }
-
-    // The error is ignored, because the folder may not exist yet.
-    let _ = fs::remove_dir_all(&folder);
-    fs::create_dir_all(&folder).unwrap();
-    for lock_file in lock_files {
-        fs::copy(sources.join(lock_file), folder.join(lock_file)).unwrap();
-    }
-    fetch(&folder);
-    replace(&stamp, lock_contents.as_bytes());
-    folder
-}
-
-/// Installs what the `requirements.txt` in a folder pins, into a virtual environment in that folder.
-pub(crate) fn install_python_packages(folder: &Path) {
-    let mut create = Command::new("python3");
-    create.args(["-m", "venv"]).arg(folder.join("venv"));
-    run(create, folder, FETCH_TIMEOUT);
-    let mut install = Command::new(folder.join("venv/bin/pip"));
-    install
-        .args(["install", "--disable-pip-version-check", "--no-deps", "-r"])
-        .arg(folder.join("requirements.txt"));
-    run(install, folder, FETCH_TIMEOUT);
-}
-
-/// Installs what the `package-lock.json` in a folder pins.
-pub(crate) fn install_npm_packages(folder: &Path) {
-    let mut install = Command::new("npm");
-    install
-        .args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"])
-        .current_dir(folder);
-    run(install, folder, FETCH_TIMEOUT);
-}
-
-// The tests of `recipes` use the following folders concurrently. `LazyLock` makes sure that each is filled only once.
-
-/// The folder with the virtual environment of the Python client.
-pub(crate) static PYTHON_FOLDER: LazyLock<PathBuf> = LazyLock::new(|| {
-    fetch_pinned(
-        &sources("python"),
-        &["requirements.txt"],
-        install_python_packages,
-    )
-});
-
-/// The folder with the `node_modules` of the Node client.
-pub(crate) static NODE_FOLDER: LazyLock<PathBuf> = LazyLock::new(|| {
-    fetch_pinned(
-        &sources("node"),
-        &["package.json", "package-lock.json"],
-        install_npm_packages,
-    )
-});
-
-/// The folder with the Java program and the client's libraries.
-pub(crate) static JAVA_FOLDER: LazyLock<PathBuf> = LazyLock::new(|| {
-    fetch_pinned(&sources("java"), &["pom.xml", "Main.java"], |folder| {
-        let mut build = Command::new("mvn");
-        build
-            .args(["--batch-mode", "--quiet"])
-            .args(["compiler:compile", "dependency:copy-dependencies"])
-            .current_dir(folder);
-        run(build, folder, FETCH_TIMEOUT);
-    })
-});
-
 #[test]
 fn go_with_all_its_packages() {
     let binary = tool("clients/go");
@@ -269,7 +186,7 @@ fn go_with_all_its_packages() {
 
 #[test]
 fn python() {
-    let folder = &*PYTHON_FOLDER;
+    let folder = tool("clients/python");
     let program = || {
         let mut command = Command::new(folder.join("venv/bin/python"));
         command.arg(sources("python").join("main.py"));
@@ -280,11 +197,10 @@ fn python() {
 }
 
 #[test]
+#[ignore = "needs Node: make full SHARD=languages"]
 fn node() {
-    let folder = &*NODE_FOLDER;
+    let folder = tool("clients/node");
     let program = || {
-        // Node looks for packages beside the program, so the program is copied next to `node_modules`.
-        fs::copy(sources("node").join("main.js"), folder.join("main.js")).unwrap();
         let mut command = Command::new("node");
         command.arg(folder.join("main.js"));
         command
@@ -294,8 +210,9 @@ fn node() {
 }
 
 #[test]
+#[ignore = "needs Java: make full SHARD=languages"]
 fn java() {
-    let folder = &*JAVA_FOLDER;
+    let folder = tool("clients/java");
     let classes = folder.join("target/classes");
     let packages = folder.join("target/dependency/*");
     let program = || {

@@ -117,11 +117,13 @@ fn run_example(store: &StoreClient, url: &str, folder: &std::path::Path) {
 }
 
 #[test]
+#[ignore = "needs Node and Java: make full SHARD=languages"]
 fn all_languages_against_cairn() {
     run_all(Kind::Cairn);
 }
 
 #[test]
+#[ignore = "needs Node and Java: make full SHARD=languages"]
 fn all_languages_against_etcd() {
     run_all(Kind::Etcd);
 }

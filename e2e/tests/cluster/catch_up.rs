@@ -105,12 +105,9 @@ async fn cairn_receives_database_from_etcd() {
 }
 
 #[tokio::test]
+#[ignore = "runs an earlier release: make full SHARD=releases"]
 async fn released_cairn_sends_and_receives_snapshots() {
     for release in previous::releases_to_test() {
-        if release.program("cairn").is_none() {
-            println!("{} is not in this clone: not tried", release.commit());
-            continue;
-        }
         // The oldest release exchanges only database files, and logs no format. Later releases exchange engine files.
         let (expected_format, forbidden_format, release_log_line) = if release == previous::oldest()
         {

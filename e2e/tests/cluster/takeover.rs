@@ -274,7 +274,7 @@ async fn single_etcd3512_is_taken_over_and_rolled_back() {
 }
 
 #[tokio::test]
-#[ignore = "builds one more etcd: make full SHARD=slow"]
+#[ignore = "repeats four tests: make full SHARD=slow"]
 async fn newest_etcd35_is_handled_like_3512() {
     take_over_and_roll_back(Kind::Etcd35).await;
     assert_cluster_refused(Kind::Etcd35).await;

@@ -10,13 +10,10 @@ use e2e::{
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs an earlier release: make full SHARD=releases"]
 async fn released_cluster_is_upgraded_under_load() {
     for release in previous::releases_to_test() {
-        // The release can be built only if this git checkout has its commit.
-        match release.program("cairn") {
-            Some(_) => upgrade(release).await,
-            None => println!("{} is not in this clone: not tried", release.commit()),
-        }
+        upgrade(release).await;
     }
 }
 

@@ -1,16 +1,8 @@
 //! `cairn ui`: its guards by raw HTTP, and its pages in Chromium, which `clients/browser/console.js` drives.
 
-use std::{
-    env, fs,
-    io::{Read, Write},
-    net::TcpStream,
-    path::{Path, PathBuf},
-    process::Command,
-    sync::LazyLock,
-    time::Duration,
-};
+use std::{env, fs, path::Path, process::Command, time::Duration};
 
-use e2e::{Kind, Member, Process, Server, root};
+use e2e::{Kind, Member, Process, Server, root, tool};
 use etcd_client::{Client, LockOptions, PutOptions, Txn, TxnOp};
 use k8s_pb::{
     api::core::v1::Secret,
@@ -20,13 +12,12 @@ use prost::Message;
 use tokio::time::sleep;
 
 use super::inspect::{Ended, cairn};
-use crate::clients::{
-    libraries::{fetch_pinned, install_npm_packages, run},
-    mcp::wait_until,
+use crate::{
+    api::rest::http::{HttpRequest, HttpResponse},
+    clients::{libraries::run, mcp::wait_until},
 };
 
 const TIMEOUT: Duration = Duration::from_secs(600);
-const SOURCES: &str = "e2e/clients/browser";
 /// The folders of the store in the pictures, each with its number of keys and the size of their values.
 const FOLDERS: [(&str, usize, usize); 14] = [
     ("/shop/sessions/eu/", 1500, 1400),
@@ -45,11 +36,6 @@ const FOLDERS: [(&str, usize, usize); 14] = [
     ("/services/web/", 120, 2400),
 ];
 
-static NODE_FOLDER: LazyLock<PathBuf> = LazyLock::new(|| {
-    let pinned = ["package.json", "package-lock.json"];
-    fetch_pinned(&root().join(SOURCES), &pinned, install_npm_packages)
-});
-
 /// Starts a console on a free port. Returns its link too.
 fn start_console(folder: &Path, name: &str, endpoints: &str, flags: &[&str]) -> (Process, String) {
     let arguments = [
@@ -64,30 +50,31 @@ fn start_console(folder: &Path, name: &str, endpoints: &str, flags: &[&str]) -> 
     (console, link)
 }
 
-/// Returns the whole response.
-fn request(address: &str, line: &str, headers: &[&str]) -> String {
-    let mut stream = TcpStream::connect(address).unwrap();
-    let headers: String = headers
-        .iter()
-        .map(|header| format!("{header}\r\n"))
-        .collect();
-    let body = "value=changed";
-    let length = body.len();
-    let text = format!(
-        "{line} HTTP/1.1\r\n{headers}Connection: close\r\nContent-Length: {length}\r\n\r\n{body}"
-    );
-    stream.write_all(text.as_bytes()).unwrap();
-    let mut response = String::new();
-    // The server may reset the connection, because it has not read the body.
-    let _ = stream.read_to_string(&mut response);
-    response
+/// `line` is the method and the path, and each header is `Name: value`.
+fn request(address: &str, line: &str, headers: &[&str]) -> HttpResponse {
+    let (method, path) = line.split_once(' ').unwrap();
+    let headers = headers.iter().map(|line| line.split_once(": ").unwrap());
+    let headers = &headers.collect::<Vec<_>>();
+    let body = if method == "POST" {
+        "value=changed"
+    } else {
+        ""
+    };
+    let port = address.rsplit(':').next().unwrap().parse().unwrap();
+    HttpRequest {
+        method,
+        path,
+        headers,
+        body,
+    }
+    .send(port)
 }
 
 #[tokio::test]
 async fn only_its_own_pages_with_the_secret_are_served() {
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(Kind::Etcd, folder.path(), &[]);
-    for (flags, write_status) in [(&[][..], "403"), (&["--write"], "303")] {
+    for (flags, write_status) in [(&[][..], 403), (&["--write"], 303)] {
         let (_console, link) = start_console(folder.path(), "console", server.url(), flags);
         let (address, query) = link.trim_start_matches("http://").split_once('/').unwrap();
         let (host, origin) = (
@@ -96,40 +83,30 @@ async fn only_its_own_pages_with_the_secret_are_served() {
         );
 
         let login = request(address, &format!("GET /{query}"), &[host]);
-        let cookie = login
-            .lines()
-            .find_map(|line| line.strip_prefix("set-cookie: "))
-            .unwrap();
+        let cookie = &login.headers["set-cookie"];
         assert!(cookie.contains("HttpOnly"), "{cookie}");
         let cookie = &*format!("Cookie: {}", cookie.split(';').next().unwrap());
         let wrong_cookie = &*format!("{cookie}0");
         for (line, headers, status) in [
-            ("GET /", &[host][..], "401"),
-            ("GET /?secret=0", &[host], "401"),
-            ("GET /live/changes", &[host, wrong_cookie], "401"),
-            ("GET /", &["Host: console.example:2391", cookie], "403"),
-            (
-                "GET /",
-                &[host, cookie, "Origin: http://127.0.0.1:1"],
-                "403",
-            ),
-            ("POST /edit?key=k", &[host, cookie], "403"),
-            ("POST /edit?key=k", &[host, cookie, "Origin: null"], "403"),
-            ("POST /edit?key=k", &[host, origin], "401"),
-            ("GET /nothing", &[host, cookie], "404"),
-            ("GET /key?key=k&revision=x", &[host, cookie], "400"),
-            ("GET /", &[host, cookie], "200"),
-            ("GET /space", &[host, cookie], "200"),
-            ("GET /history", &[host, cookie], "200"),
+            ("GET /", &[host][..], 401),
+            ("GET /?secret=0", &[host], 401),
+            ("GET /live/changes", &[host, wrong_cookie], 401),
+            ("GET /", &["Host: console.example:2391", cookie], 403),
+            ("GET /", &[host, cookie, "Origin: http://127.0.0.1:1"], 403),
+            ("POST /edit?key=k", &[host, cookie], 403),
+            ("POST /edit?key=k", &[host, cookie, "Origin: null"], 403),
+            ("POST /edit?key=k", &[host, origin], 401),
+            ("GET /nothing", &[host, cookie], 404),
+            ("GET /key?key=k&revision=x", &[host, cookie], 400),
+            ("GET /", &[host, cookie], 200),
+            ("GET /space", &[host, cookie], 200),
+            ("GET /history", &[host, cookie], 200),
         ] {
             let response = request(address, line, headers);
+            assert_eq!(response.status, status, "{line} {headers:?}: {response:?}");
             assert!(
-                response.starts_with(&format!("HTTP/1.1 {status}")),
-                "{line} {headers:?}: {response}"
-            );
-            assert!(
-                response.contains("content-security-policy: default-src 'none'"),
-                "{response}"
+                response.headers["content-security-policy"].starts_with("default-src 'none'"),
+                "{response:?}"
             );
         }
 
@@ -139,10 +116,7 @@ async fn only_its_own_pages_with_the_secret_are_served() {
             None
         );
         let response = request(address, "POST /edit?key=k", &[host, cookie, origin]);
-        assert!(
-            response.starts_with(&format!("HTTP/1.1 {write_status}")),
-            "{response}"
-        );
+        assert_eq!(response.status, write_status, "{response:?}");
         let value = e2e::client::get(server.url(), "k", serializable).await;
         assert_eq!(value.is_some(), !flags.is_empty());
     }
@@ -161,12 +135,13 @@ fn overview_shows_a_standby_and_its_lost_primary() {
     let (address, query) = link.trim_start_matches("http://").split_once('/').unwrap();
     let host = format!("Host: {address}");
     let login = request(address, &format!("GET /{query}"), &[&host]);
-    let cookie = login
-        .lines()
-        .find_map(|line| line.strip_prefix("set-cookie: "))
-        .unwrap();
+    let cookie = &login.headers["set-cookie"];
     let cookie = format!("Cookie: {}", cookie.split(';').next().unwrap());
-    let shows = |text: &str| request(address, "GET /", &[&host, &cookie]).contains(text);
+    let shows = |text: &str| {
+        request(address, "GET /", &[&host, &cookie])
+            .body
+            .contains(text)
+    };
     wait_until("the feed", || {
         shows("<td>journal</td>") && shows("Standby") && shows("of the newest copy")
     });
@@ -175,13 +150,14 @@ fn overview_shows_a_standby_and_its_lost_primary() {
 }
 
 #[test]
+#[ignore = "needs a recent Node: make full SHARD=console"]
 fn scripts_pass_the_type_checker_and_the_linter() {
     let folder = tempfile::tempdir().unwrap();
     let scripts = [
         root().join("server/tools/console/assets/console.js"),
-        copy_driver("checked.js"),
+        tool("clients/browser").join("console.js"),
     ];
-    let mut check = Command::new(NODE_FOLDER.join("node_modules/.bin/tsc"));
+    let mut check = Command::new(tool("clients/browser").join("node_modules/.bin/tsc"));
     check
         .args([
             "--noEmit",
@@ -194,24 +170,18 @@ fn scripts_pass_the_type_checker_and_the_linter() {
             "--target", "es2023", "--module", "nodenext", "--types", "node",
         ])
         .args(&scripts)
-        .current_dir(&*NODE_FOLDER);
+        .current_dir(tool("clients/browser"));
     run(check, folder.path(), TIMEOUT);
-    let mut lint = Command::new(NODE_FOLDER.join("node_modules/.bin/oxlint"));
+    let mut lint = Command::new(tool("clients/browser").join("node_modules/.bin/oxlint"));
     lint.arg("--deny-warnings").args(&scripts);
     run(lint, folder.path(), TIMEOUT);
 }
 
-/// Node finds packages only beside the script.
-fn copy_driver(name: &str) -> PathBuf {
-    let copy = NODE_FOLDER.join(name);
-    fs::copy(root().join(SOURCES).join("console.js"), &copy).unwrap();
-    copy
-}
-
 /// With `CAIRN_SCREENSHOTS`, that folder gets a picture of each page.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium: make full SHARD=console"]
 async fn pages_work_in_chromium() {
-    let driver = copy_driver("console.js");
+    let driver = tool("clients/browser").join("console.js");
     let folder = tempfile::tempdir().unwrap();
     let limits = folder.path().join("limits.yaml");
     fs::write(

@@ -436,13 +436,11 @@ async fn received_engine_files_install_only_if_intact() {
     assert_only_intact_snapshot_installs(Kind::Cairn).await;
 }
 
-/// Cairn's first release sends a database instead of the engine's files. Without its binary, the test is skipped.
+/// Cairn's first release sends a database instead of the engine's files.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs an earlier release: make full SHARD=releases"]
 async fn received_database_installs_only_if_intact() {
-    let oldest_release = previous::oldest();
-    if oldest_release.program("cairn").is_some() {
-        assert_only_intact_snapshot_installs(Kind::CairnRelease(oldest_release)).await;
-    }
+    assert_only_intact_snapshot_installs(Kind::CairnRelease(previous::oldest())).await;
 }
 
 /// Recreates a crash of member "c" between receiving a snapshot and installing it. `others` is the kind of the senders.

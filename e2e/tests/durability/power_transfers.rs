@@ -285,18 +285,21 @@ async fn snapshot_install_survives_power_cuts() {
         &mut rng,
     )
     .await;
-    // The first release sends a database instead of the engine's files.
-    let oldest_release = previous::oldest();
-    if oldest_release.program("cairn").is_some() {
-        let database_format = r#""form":"Database""#;
-        cut_during_installs(
-            Kind::CairnRelease(oldest_release),
-            database_format,
-            cut_count / 2,
-            &mut rng,
-        )
-        .await;
-    }
+}
+
+/// The first release sends a database instead of the engine's files.
+#[tokio::test]
+#[ignore = "runs an earlier release: make full SHARD=power"]
+async fn database_install_survives_power_cuts() {
+    let (cut_count, mut rng) = cut_count_and_rng("database install");
+    let sender = Kind::CairnRelease(previous::oldest());
+    cut_during_installs(
+        sender,
+        r#""form":"Database""#,
+        cut_count.div_ceil(2),
+        &mut rng,
+    )
+    .await;
 }
 
 /// Cuts the power of a member while it installs a snapshot from members of `sender_kind`. `format` is the text with

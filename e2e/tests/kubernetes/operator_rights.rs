@@ -10,10 +10,8 @@ use std::{
 };
 
 use e2e::{
-    Collector, Kind, Process, Server, free_port,
-    k8s::{ApiServer, build_helm},
-    process::page,
-    root, target_folder,
+    Collector, Kind, Process, Server, free_port, k8s::ApiServer, process::page, root,
+    target_folder, tool,
 };
 use k8s_openapi::api::{
     apps::v1::{Deployment, StatefulSet},
@@ -87,7 +85,7 @@ impl ControlPlane {
     /// and its metrics port.
     async fn start_operator(&self, folder: &Path, namespace: &str, values: &str) -> (Process, u16) {
         let chart = root().join("charts/cairn-operator");
-        let installed = Command::new(build_helm().unwrap())
+        let installed = Command::new(tool("helm"))
             .args(["install", "cairn-operator", "--namespace", namespace])
             .args(["--set", values])
             .arg(chart)

@@ -384,7 +384,6 @@ fn k8s_program() -> &'static str {
 /// Kills the supervisor of a starting instance, and with it all its processes. Returns the paths of its files, which
 /// the next instance removes at its start.
 fn kill_starting_supervisor() -> Vec<PathBuf> {
-    k8s::build_kubernetes(Store::Cairn).unwrap();
     let folder = tempfile::Builder::new()
         .prefix("cairn-k8s-")
         .tempdir()

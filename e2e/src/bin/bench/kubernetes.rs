@@ -43,8 +43,6 @@ const HOUR: &str = "hour";
 const HOUR_INTERVALS: usize = 12;
 /// The last third of the hour may cost this multiple of the first third.
 const MAX_GROWTH: f64 = 1.2;
-/// The size of the cluster that profile-guided optimization is trained on. It takes three minutes to record.
-const TRAINING_NODES: u32 = 200;
 
 /// The names that `--only` accepts.
 pub fn names() -> Vec<String> {
@@ -91,17 +89,6 @@ pub async fn run(report: &mut Report, arguments: &Arguments) -> bool {
         run_for_an_hour(report, &recording).await;
     }
     report.conclude("the measured lines meet their goals")
-}
-
-/// Gives an instrumented server the requests of a small cluster, for profile-guided optimization.
-pub async fn train(members: usize) {
-    let cluster = Cluster::start(Kind::Cairn, members, VALUE_BYTES).await;
-    let recording = recording(TRAINING_NODES, LAP);
-    let mut store = LoadedStore::fill(cluster, &recording, COMPACTION_INTERVAL).await;
-    store.run(LAP);
-    // The replay must end first, or it would fail on its broken watches.
-    drop(store.replay);
-    store.cluster.stop();
 }
 
 /// A cluster, and the replay that works on it. The replay is declared first, so that it ends first.

@@ -15,7 +15,6 @@
 //! - `inspect.rs` measures `cairn du` and `top`, here on a million keys: `bench --inspect 1000000`.
 //! - `timelines.rs` records latencies during a failover and a rolling restart: `bench --timelines FOLDER`.
 //! - `neighbours.rs` measures noisy neighbours, and the cost of client rate limits and of the audit log.
-//! - `train.rs` is the training of profile-guided optimization: `bench --train`.
 
 #![allow(clippy::unwrap_used)]
 
@@ -32,7 +31,6 @@ mod shapes;
 mod standby;
 mod threads;
 mod timelines;
-mod train;
 mod workload;
 
 use std::{path::PathBuf, process::ExitCode, time::Duration};
@@ -115,9 +113,6 @@ struct Arguments {
     /// Record the latencies of one client during a failover and a rolling restart instead, into this folder
     #[arg(long, value_name = "FOLDER", exclusive = true)]
     timelines: Option<PathBuf>,
-    /// Measure nothing, and run each workload once on Cairn, for profile-guided optimization
-    #[arg(long, exclusive = true)]
-    train: bool,
     /// Save the report to this file
     #[arg(long)]
     keep: Option<PathBuf>,
@@ -498,10 +493,6 @@ async fn main() -> ExitCode {
     let arguments = Arguments::parse();
     if let Some(folder) = &arguments.timelines {
         timelines::record_all(folder).await;
-        return ExitCode::SUCCESS;
-    }
-    if arguments.train {
-        train::run().await;
         return ExitCode::SUCCESS;
     }
 

@@ -9,17 +9,11 @@ use e2e::{
     target_folder, tool,
 };
 
-use crate::{
-    CLUSTER_SIZE,
-    show::{ExpectedMinutes, Step},
-};
+use crate::{CLUSTER_SIZE, show::Step};
 
 /// Starts three members of etcd 3.5 on loopback, and replaces them with Cairn, which runs until the result is dropped.
 pub fn start_members() -> Result<Vec<Server>> {
-    let step = Step::begin(
-        "Three servers on this machine replace a running etcd",
-        ExpectedMinutes(1),
-    );
+    let step = Step::begin("Three servers on this machine replace a running etcd");
     // The folder is fixed, because Ctrl-C would leave a temporary folder behind in each run.
     let folder = target_folder().join("demo-data");
     match fs::remove_dir_all(&folder) {

@@ -24,10 +24,7 @@ use e2e::k8s::{self, Image, Kubernetes};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use crate::{
-    show::{ExpectedMinutes, Step},
-    writer::Writes,
-};
+use crate::{show::Step, writer::Writes};
 
 /// The number of Kubernetes nodes, and of members in the cluster.
 const CLUSTER_SIZE: usize = 3;
@@ -90,10 +87,7 @@ fn run() -> Result<String> {
 
 /// The Kubernetes that runs already, or a new one.
 fn attach_or_start_kubernetes() -> Result<Kubernetes> {
-    let step = Step::begin(
-        "Kubernetes: three nodes, with a Cairn server as their store",
-        ExpectedMinutes(10),
-    );
+    let step = Step::begin("Kubernetes: three nodes, with a Cairn server as their store");
     if let Ok(running) = Kubernetes::attach() {
         let node_count = running.node_count()?;
         ensure!(
@@ -164,10 +158,7 @@ struct Demo {
 
 impl Demo {
     fn load_images(&self) -> Result<()> {
-        let step = Step::begin(
-            "Images: cairn, cairn-operator and etcdctl, in every node",
-            ExpectedMinutes(1),
-        );
+        let step = Step::begin("Images: cairn, cairn-operator and etcdctl, in every node");
         let images: [Image; 3] = [
             k8s::cairn_image(&sibling_program("cairn")?)?,
             k8s::operator_image(&sibling_program("cairn-operator")?)?,
@@ -181,7 +172,7 @@ impl Demo {
     }
 
     fn install_operator(&self) -> Result<()> {
-        let step = Step::begin("Operator: helm install", ExpectedMinutes(2));
+        let step = Step::begin("Operator: helm install");
         self.remove_half_installed_release()?;
 
         let chart = e2e::root().join("charts/cairn-operator");
@@ -244,7 +235,7 @@ impl Demo {
     }
 
     fn create_cluster(&self) -> Result<()> {
-        let step = Step::begin("Cluster: kubectl apply, three members", ExpectedMinutes(1));
+        let step = Step::begin("Cluster: kubectl apply, three members");
         let arguments = [
             "delete",
             "namespace",
@@ -376,10 +367,7 @@ impl Demo {
     }
 
     fn put_and_get(&self) -> Result<()> {
-        let step = Step::begin(
-            "etcdctl, in a pod, through the Service my-etcd-client",
-            ExpectedMinutes(1),
-        );
+        let step = Step::begin("etcdctl, in a pod, through the Service my-etcd-client");
         let deadline_seconds = None;
         let client = writer::pod(
             "client",
@@ -407,10 +395,7 @@ impl Demo {
 
     /// Shows a failover under writes, and returns a summary of it.
     fn delete_leader_under_writes(&self) -> Result<String> {
-        let step = Step::begin(
-            "Failover: the leader's pod is deleted while a client writes",
-            ExpectedMinutes(1),
-        );
+        let step = Step::begin("Failover: the leader's pod is deleted while a client writes");
         let writer_manifest = writer::pod("writer", writer::SCRIPT, Some(writer::MAX_SECONDS));
         self.kubernetes.apply(&writer_manifest)?;
         let initial_writes = self.wait_writes(WRITES_PER_PHASE)?;

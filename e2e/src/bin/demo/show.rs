@@ -6,27 +6,16 @@ use std::{
     time::Instant,
 };
 
-/// The duration of all steps together in a first run on two cores, in minutes.
-const FIRST_RUN_MINUTES: u32 = 17;
-
-/// The expected duration of a step, in a first run on two cores.
-pub struct ExpectedMinutes(pub u32);
 /// A step in progress.
 pub struct Step {
     began: Instant,
 }
 
 impl Step {
-    /// Prints the title of a step, with its expected duration and that of all remaining steps.
-    pub fn begin(title: &str, ExpectedMinutes(minutes): ExpectedMinutes) -> Self {
+    /// Prints the title of a step.
+    pub fn begin(title: &str) -> Self {
         static NUMBER: AtomicU32 = AtomicU32::new(1);
-        static MINUTES_DONE: AtomicU32 = AtomicU32::new(0);
-        let minutes_done = MINUTES_DONE.fetch_add(minutes, Ordering::Relaxed);
-        let remaining = FIRST_RUN_MINUTES.saturating_sub(minutes_done);
-        println!(
-            "{}. {title} (in a first run: about {minutes} of the remaining {remaining} min)",
-            NUMBER.fetch_add(1, Ordering::Relaxed)
-        );
+        println!("{}. {title}", NUMBER.fetch_add(1, Ordering::Relaxed));
         Self {
             began: Instant::now(),
         }

@@ -192,8 +192,8 @@ fn top_functions(profile: &[u8]) -> String {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("profile");
     std::fs::write(&file, profile).unwrap();
-    let output = std::process::Command::new("go")
-        .args(["tool", "pprof", "-top", "-nodecount=500"])
+    let output = std::process::Command::new(e2e::tool("pprof"))
+        .args(["-top", "-nodecount=500"])
         .arg(&file)
         .output()
         .unwrap();

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use e2e::{Process, etcdctl::assert_success, free_port, k8s, target_folder};
+use e2e::{Process, etcdctl::assert_success, free_port, tool};
 use hickory_resolver::proto::{
     op::{Message, Query},
     rr::{Name, RData, RecordType},
@@ -44,7 +44,7 @@ fn resolve(port: u16, name: &str) -> Vec<Ipv4Addr> {
 }
 
 #[test]
-#[ignore = "builds CoreDNS: make full SHARD=applications"]
+#[ignore = "needs CoreDNS: make full SHARD=applications"]
 fn coredns_resolves_after_leader_loss() {
     let (user, password, prefix) = ("dns", "secret", "/skydns/");
     let mut cluster = Cluster::start(user, password, prefix);
@@ -68,8 +68,7 @@ fn coredns_resolves_after_leader_loss() {
     fs::write(&config, text).unwrap();
 
     // CoreDNS is one of the Go programs of the Kubernetes test environment.
-    k8s::build(&["./dns"]).unwrap();
-    let dns = Command::new(target_folder().join("tools/dns"));
+    let dns = Command::new(tool("dns"));
     let log = cluster.folder.path().join("dns.log");
     let arguments = ["-conf", config.to_str().unwrap()];
     let _dns = Process::spawn(dns, &log, &arguments, &[]);

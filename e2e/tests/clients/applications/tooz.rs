@@ -8,7 +8,7 @@ use super::{TIMEOUT, python_bin_folder};
 use crate::clients::libraries::run;
 
 #[test]
-#[ignore = "fetches Python packages: make full SHARD=applications"]
+#[ignore = "needs Python packages: make full SHARD=applications"]
 fn workers_share_locks_and_groups() {
     // tooz connects to one server, without authentication.
     let folder = tempfile::tempdir().unwrap();

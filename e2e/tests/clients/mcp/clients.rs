@@ -3,15 +3,14 @@
 use std::{
     path::{Path, PathBuf},
     process::Command,
-    sync::LazyLock,
     time::Duration,
 };
 
-use e2e::{Kind, Process, programs_folder};
+use e2e::{Kind, Process, programs_folder, tool};
 use serde_json::json;
 
 use super::harness::{Fixture, field_of_each};
-use crate::clients::libraries::{fetch_pinned, install_python_packages, run};
+use crate::clients::libraries::run;
 
 /// How long a program may take on a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(240);
@@ -35,18 +34,9 @@ pub fn client_sources_folder(name: &str) -> PathBuf {
         .join(name)
 }
 
-/// The folder with the virtual environment of the official Python client.
-static VIRTUALENV_FOLDER: LazyLock<PathBuf> = LazyLock::new(|| {
-    fetch_pinned(
-        &client_sources_folder("mcp-python"),
-        &["requirements.txt"],
-        install_python_packages,
-    )
-});
-
 /// The command that runs a program of `clients/mcp-python`.
 pub fn python(program: &str) -> Command {
-    let mut command = Command::new(VIRTUALENV_FOLDER.join("venv/bin/python"));
+    let mut command = Command::new(tool("clients/mcp-python").join("venv/bin/python"));
     // -B keeps compiled files out of the source tree. Clearing the variables makes sure that no HTTP proxy is used.
     command
         .env_clear()
@@ -74,8 +64,6 @@ fn recipes_run_over_stdio_against_cairn() {
 
 #[test]
 fn three_agents_survive_one_being_killed() {
-    // Install the Python packages before anything starts.
-    LazyLock::force(&VIRTUALENV_FOLDER);
     let fixture = Fixture::start(Kind::Cairn, &[]);
     // Six tasks. An agent claims a task, works for `work_seconds`, and writes the square of the task's number.
     for n in 1..=6 {

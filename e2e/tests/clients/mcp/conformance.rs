@@ -1,20 +1,15 @@
 //! The conformance suite and the inspector of the MCP project, for the specifications 2026-07-28 and 2025-11-25.
 
-use std::{env, fs, iter::once, path::PathBuf, process::Command, sync::LazyLock};
+use std::{env, fs, process::Command};
 
-use e2e::{Kind, programs_folder};
+use e2e::{Kind, programs_folder, tool};
 use serde_json::{Value, json};
 
 use super::{
-    clients::{TIMEOUT, client_sources_folder},
+    clients::TIMEOUT,
     harness::{Fixture, field_of_each},
 };
-use crate::clients::libraries::{FETCH_TIMEOUT, fetch_pinned, install_npm_packages, run};
-
-/// The suite needs this major version of Node, or a newer one. Debian's is older.
-const MIN_NODE: u32 = 22;
-/// The conda-forge package that is installed if the system's Node is too old.
-const NODE_PACKAGE: &str = "nodejs=22.22.3";
+use crate::clients::libraries::run;
 
 /// `(reason, scenarios)` for the scenarios that do not apply. An entry of the form `A:B` is only check B of scenario A.
 const EXPECTED_FAILURES: [(&str, &[&str]); 5] = [
@@ -113,48 +108,23 @@ const EXPECTED_PASSES: [(&str, &[(&str, usize)]); 2] = [
     ),
 ];
 
-fn has_recent_node() -> bool {
-    let version = Command::new("node").arg("--version").output().unwrap();
-    let version = String::from_utf8(version.stdout).unwrap();
-    let major = version.trim_start_matches('v').split('.').next().unwrap();
-    major.parse::<u32>().unwrap() >= MIN_NODE
-}
-
-/// The folder with the packages, and with a Node of its own if the system's is too old.
-static PACKAGES_FOLDER: LazyLock<PathBuf> = LazyLock::new(|| {
-    let lock_files = ["package.json", "package-lock.json"];
-    fetch_pinned(&client_sources_folder("mcp-tools"), &lock_files, |folder| {
-        if !has_recent_node() {
-            let found = Command::new("micromamba").arg("--version").output();
-            assert!(
-                found.is_ok(),
-                "install Node {MIN_NODE} or newer, or micromamba"
-            );
-            let mut create = Command::new("micromamba");
-            create
-                .args(["create", "-y", "-c", "conda-forge", NODE_PACKAGE, "-p"])
-                .arg(folder.join("node"));
-            run(create, folder, FETCH_TIMEOUT);
-        }
-        install_npm_packages(folder);
-    })
-});
-
 /// Runs a program of the installed npm packages, with the test's folder as its home and working directory.
 fn run_package(fixture: &Fixture, program: &str, arguments: &[&str]) -> String {
     let folder = fixture.folder.path();
-    let mut command = Command::new(PACKAGES_FOLDER.join("node_modules/.bin").join(program));
+    let mut command = Command::new(
+        tool("clients/mcp-tools")
+            .join("node_modules/.bin")
+            .join(program),
+    );
     command.args(arguments).current_dir(folder).env_clear();
-    let path = env::var_os("PATH").unwrap();
-    let path = once(PACKAGES_FOLDER.join("node/bin")).chain(env::split_paths(&path));
     command
         .env("HOME", folder)
-        .env("PATH", env::join_paths(path).unwrap());
+        .env("PATH", env::var_os("PATH").unwrap());
     run(command, folder, TIMEOUT)
 }
 
 #[test]
-#[ignore = "installs 150 MB of packages: make full SHARD=mcp"]
+#[ignore = "needs 150 MB of packages: make full SHARD=mcp"]
 fn conformance_suite_passes_except_excused_scenarios() {
     let fixture = Fixture::start(Kind::Cairn, &[]);
     let failing_scenarios: Vec<_> = EXPECTED_FAILURES
@@ -183,7 +153,7 @@ fn conformance_suite_passes_except_excused_scenarios() {
 }
 
 #[test]
-#[ignore = "installs 150 MB of packages: make full SHARD=mcp"]
+#[ignore = "needs 150 MB of packages: make full SHARD=mcp"]
 fn inspector_accepts_schemas_and_calls_tools() {
     let fixture = Fixture::start(Kind::Cairn, &["--allow-delete"]);
     let cairn = programs_folder().join("cairn");

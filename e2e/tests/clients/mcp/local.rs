@@ -8,7 +8,7 @@ use std::{
     thread,
 };
 
-use e2e::{Kind, Server, process::signal, programs_folder, root};
+use e2e::{Kind, Server, process::signal, programs_folder, root, tool};
 use serde_json::json;
 
 use super::{
@@ -17,7 +17,7 @@ use super::{
     stdio::StdioSession,
 };
 use crate::{
-    clients::libraries::{fetch_pinned, install_python_packages, run},
+    clients::libraries::run,
     commands::inspect::{Ended, cairn},
 };
 
@@ -124,11 +124,10 @@ fn unusable_data_dir_is_an_error() {
 }
 
 #[test]
-#[ignore = "installs 500 MB of SDKs: make full SHARD=mcp"]
+#[ignore = "needs 500 MB of SDKs: make full SHARD=mcp"]
 fn hosts_run_the_configurations_of_the_manual() {
     let sources = client_sources_folder("mcp-hosts");
-    let programs =
-        fetch_pinned(&sources, &["requirements.txt"], install_python_packages).join("venv/bin");
+    let programs = tool("clients/mcp-hosts").join("venv/bin");
     let folder = tempfile::tempdir().unwrap();
     let _store = LocalStore(folder.path().join(".local/share/cairn"));
     let run_program = |program: &Path, arguments: &[&str], last: &[PathBuf]| {

@@ -18,15 +18,13 @@ use std::{
     io::{BufRead, BufReader, Write},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    sync::{Arc, LazyLock, mpsc},
+    sync::{Arc, mpsc},
     thread,
     time::{Duration, Instant},
 };
 
-use e2e::{process::signal, root, target_folder, tool};
+use e2e::{process::signal, root, tool};
 use parking_lot::Mutex;
-
-use crate::clients::libraries::{FETCH_TIMEOUT, JAVA_FOLDER, NODE_FOLDER, PYTHON_FOLDER, run};
 
 /// The environment variable that passes the server's URL to the Rust driver.
 pub const URL_VARIABLE: &str = "CAIRN_RECIPES_URL";
@@ -42,25 +40,11 @@ pub enum Language {
     Rust,
 }
 
-/// The class path of the Java driver, which is compiled on first use.
-static CLASS_PATH: LazyLock<String> = LazyLock::new(|| {
-    let jar_glob = JAVA_FOLDER.join("target/dependency/*");
-    let classes = target_folder().join("clients/recipes");
-    // The error is ignored, because the folder may not exist yet.
-    let _ = fs::remove_dir_all(&classes);
-    fs::create_dir_all(&classes).unwrap();
-    let recipes = fs::read_dir(source("java")).unwrap();
-    let mut compile = Command::new("javac");
-    compile
-        .args(["-J-XX:TieredStopAtLevel=1", "-proc:none", "-cp"])
-        .arg(&jar_glob)
-        .arg("-d")
-        .arg(&classes)
-        .args(recipes.map(|file| file.unwrap().path()))
-        .arg(source("drivers/Driver.java"));
-    run(compile, &classes, FETCH_TIMEOUT);
-    format!("{}:{}", classes.display(), jar_glob.display())
-});
+/// The class path of the Java driver.
+fn class_path() -> String {
+    let jar_glob = tool("clients/java").join("target/dependency/*");
+    format!("{}:{}", tool("recipes/java").display(), jar_glob.display())
+}
 
 fn source(path: &str) -> PathBuf {
     root().join("e2e/recipes").join(path)
@@ -68,7 +52,7 @@ fn source(path: &str) -> PathBuf {
 
 /// The command that runs a Python file of `e2e/recipes`, with the recipes on its import path.
 pub fn python(path: &str) -> Command {
-    let mut command = Command::new(PYTHON_FOLDER.join("venv/bin/python"));
+    let mut command = Command::new(tool("clients/python").join("venv/bin/python"));
     // Without -B, Python writes its caches into the tree.
     command.arg("-B").arg(source(path));
     command.env("PYTHONPATH", source("python"));
@@ -87,7 +71,7 @@ impl Language {
             Self::Node => {
                 command = Command::new("node");
                 command.arg(source("drivers/driver.js"));
-                command.env("NODE_PATH", NODE_FOLDER.join("node_modules"));
+                command.env("NODE_PATH", tool("clients/node").join("node_modules"));
             }
             Self::Java => {
                 command = Command::new("java");
@@ -98,7 +82,7 @@ impl Language {
                     "-XX:-UsePerfData",
                 ]);
                 command.arg("-Dvertx.disableFileCPResolving=true");
-                command.args(["-cp", &CLASS_PATH, "Driver"]);
+                command.args(["-cp", &class_path(), "Driver"]);
             }
             Self::Rust => {
                 // The Rust driver is an ignored test of this very test binary.

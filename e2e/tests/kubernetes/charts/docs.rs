@@ -160,11 +160,15 @@ fn helm_renders_documented_commands() {
 }
 
 /// Finds each call in a test's source whose first two arguments are string literals: a Markdown page and a search text.
-/// Returns these pairs. Calls of `pages::yaml` are skipped, because they look up no command.
+/// Returns these pairs. Calls of `pages::yaml` and `block` are skipped, because they look up no command.
 fn command_lookups(source: &str) -> Vec<(&str, &str)> {
     source
         .match_indices('(')
-        .filter(|(index, _)| !source[..*index].ends_with("yaml"))
+        .filter(|(index, _)| {
+            !["yaml", "block"]
+                .iter()
+                .any(|name| source[..*index].ends_with(name))
+        })
         .filter_map(|(index, _)| {
             let arguments = source[index + 1..].trim_start();
             let (page, rest) = arguments.strip_prefix('"')?.split_once('"')?;

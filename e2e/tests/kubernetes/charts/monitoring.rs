@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, fs, path::PathBuf, process::Command};
 
-use e2e::{etcd_metrics, root, target_folder};
+use e2e::{etcd_metrics, root, tool};
 use serde_json::{Value, json};
 
 use crate::kubernetes::charts::{
@@ -16,18 +16,9 @@ const ENABLE_MONITORING: [&str; 2] = [
     "--set=metrics.podMonitor.enabled=true",
 ];
 
-/// Runs `e2e/rules`; Go's cache makes its build cheap after the first time.
+/// Runs `e2e/rules`.
 fn run_rules_tool(arguments: &[&str]) -> Result<String, String> {
-    let binary = target_folder().join("tools/rules");
-    fs::create_dir_all(binary.parent().unwrap()).unwrap();
-    let built = Command::new("go")
-        .args(["build", "-trimpath", "-gcflags=all=-dwarf=false -l", "-o"])
-        .arg(&binary)
-        .arg(".")
-        .current_dir(root().join("e2e/rules"))
-        .status();
-    assert!(built.unwrap().success(), "e2e/rules does not build");
-    let output = Command::new(binary)
+    let output = Command::new(tool("rules"))
         .args(arguments)
         .current_dir(root())
         .output()
@@ -75,6 +66,7 @@ fn known_series() -> BTreeSet<String> {
 }
 
 #[test]
+#[ignore = "needs Prometheus' packages: make full SHARD=alerts"]
 fn queries_parse_and_use_existing_series() {
     let mut files = vec![ALERTS.to_owned()];
     files.extend(dashboards().iter().map(|path| path.display().to_string()));
@@ -498,6 +490,7 @@ fn rendered_rules() -> Value {
 }
 
 #[test]
+#[ignore = "needs Prometheus' packages: make full SHARD=alerts"]
 fn each_alert_fires_in_time_and_alone() {
     let with_operator_series = |series: &[(&str, &str)]| {
         let mut series: serde_json::Map<String, Value> = series
@@ -554,6 +547,7 @@ const PANEL_COUNTS: [(&str, [u8; 4], [u8; 3]); 4] = [
 ];
 
 #[test]
+#[ignore = "needs Prometheus' packages: make full SHARD=alerts"]
 fn dashboard_counts_clusters_by_condition() {
     let dashboard = root()
         .join(OPERATOR_CHART)

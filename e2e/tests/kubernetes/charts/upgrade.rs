@@ -1,4 +1,4 @@
-//! The charts compared with those of the previous release: an upgrade changes no immutable field, and removes no field
+//! The charts compared with those of each release: an upgrade changes no immutable field, and removes no field
 //! of a schema.
 
 use std::collections::BTreeMap;
@@ -27,22 +27,21 @@ fn by_kind_and_name(objects: Vec<Value>) -> Objects {
         .collect()
 }
 
-/// Both charts of a release, rendered with default values. `None` if this clone lacks the commit.
-fn render_release(release: Release) -> Option<[Vec<Value>; 2]> {
+/// Both charts of a release, rendered with default values.
+fn render_release(release: Release) -> [Vec<Value>; 2] {
     let folder = tempfile::tempdir().unwrap();
-    release.extract(folder.path()).then(|| {
-        [OPERATOR_CHART, CLUSTER_CHART].map(|chart| {
-            let chart = folder.path().join(chart);
-            let output = Helm::new().run([
-                "template",
-                "test",
-                chart.to_str().unwrap(),
-                "--namespace",
-                NAMESPACE,
-            ]);
-            assert!(output.success, "{}", output.err);
-            documents(&output.out)
-        })
+    release.extract_charts(folder.path());
+    [OPERATOR_CHART, CLUSTER_CHART].map(|chart| {
+        let chart = folder.path().join(chart);
+        let output = Helm::new().run([
+            "template",
+            "test",
+            chart.to_str().unwrap(),
+            "--namespace",
+            NAMESPACE,
+        ]);
+        assert!(output.success, "{}", output.err);
+        documents(&output.out)
     })
 }
 
@@ -74,14 +73,9 @@ fn find_breaking_changes(old: &Value, new: &Value, path: &str, changes: &mut Vec
 
 #[test]
 fn chart_upgrade_changes_no_immutable_field() {
-    for release in previous::releases_to_test() {
-        match render_release(release) {
-            Some([operator, cluster]) => assert_upgrade_is_safe(operator, &cluster),
-            None => println!(
-                "{} is not in this clone, so its upgrade is not tested",
-                release.commit()
-            ),
-        }
+    for release in previous::all_releases() {
+        let [operator, cluster] = render_release(release);
+        assert_upgrade_is_safe(operator, &cluster);
     }
 }
 

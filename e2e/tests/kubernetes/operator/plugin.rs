@@ -111,7 +111,7 @@ impl Fixture {
     pub(super) fn install_plugin(&self) {
         for name in ["kubectl-cairn", "kubectl_complete-cairn"] {
             let link = self.k8s.folder().join("bin").join(name);
-            symlink(programs_folder().join("cairn-operator"), link).unwrap();
+            symlink(programs_folder().join("kubectl-cairn"), link).unwrap();
         }
         let help = self.run_doc_command("docs/kubernetes/kubectl.md", "--help", &[]);
         assert_contains(&help, &["Usage: kubectl cairn", "move-leader"]);

@@ -21,7 +21,13 @@ const LEASE: [&str; 3] = ["lease", "cairn-operator", OPERATOR_NAMESPACE_FLAG];
 
 #[test]
 fn cluster_is_installed_used_and_uninstalled() {
+    let read_sysctls = || {
+        e2e::k8s::HOST_SYSCTLS.map(|name| std::fs::read_to_string(format!("/proc/sys/{name}")).ok())
+    };
+    let sysctls = read_sysctls();
     let fixture = Fixture::start();
+    assert_eq!(read_sysctls(), sysctls, "kubelet has changed the host");
+
     fixture.install_operator();
     fixture.reject_invalid_specs();
     fixture.declare_users();
@@ -30,6 +36,36 @@ fn cluster_is_installed_used_and_uninstalled() {
     fixture.log_in_as_users();
     fixture.delete_leader_pod_under_load();
     fixture.uninstall();
+}
+
+#[test]
+#[ignore = "three minutes: make full SHARD=operator-readme"]
+fn cluster_of_the_readme_backs_up_defragments_and_survives_its_leader() {
+    let fixture = Fixture::start();
+    fixture.install_operator();
+    fixture.install_plugin();
+    fixture
+        .try_apply(&e2e::pages::yaml("README.md", "kind: EtcdCluster"))
+        .unwrap();
+    fixture.wait_ready_members("db", 3);
+    fixture.wait_status("db", "a verified backup", TIMEOUT, |status| {
+        status["backup"]["lastVerified"].is_string()
+    });
+    fixture.wait_condition("db", "BackupHealthy", "True");
+
+    let status = fixture.run_doc_command("README.md", "cairn status", &[]);
+    println!("{status}");
+    let shown = e2e::pages::block("README.md", "text", "prod/db");
+    for (label, _) in shown.lines().filter_map(|line| line.split_once(": ")) {
+        assert!(
+            status.contains(label.trim_start_matches(|c: char| !c.is_alphabetic())),
+            "{label}"
+        );
+    }
+
+    fixture.defragment_under_load();
+    fixture.delete_leader_pod_under_load();
+    fixture.wait_condition("db", "BackupHealthy", "True");
 }
 
 #[test]

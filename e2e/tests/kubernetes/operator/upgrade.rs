@@ -18,15 +18,8 @@ use crate::kubernetes::operator::{
 #[ignore = "about five minutes for each release: make full SHARD=operator-upgrade"]
 fn released_operator_and_cluster_are_upgraded() {
     for release in previous::releases_to_test() {
-        match ["cairn", "cairn-operator"].map(|name| release.program(name)) {
-            [Some(server), Some(operator)] => {
-                install_release_and_upgrade(release, [&server, &operator])
-            }
-            _ => println!(
-                "{} is not in this clone, so its upgrade is not tested",
-                release.commit()
-            ),
-        }
+        let [server, operator] = ["cairn", "cairn-operator"].map(|name| release.program(name));
+        install_release_and_upgrade(release, [&server, &operator]);
     }
 }
 
@@ -34,7 +27,7 @@ fn released_operator_and_cluster_are_upgraded() {
 fn install_release_and_upgrade(release: Release, programs: [&Path; 2]) {
     let fixture = Fixture::start();
     let folder = tempfile::tempdir().unwrap();
-    assert!(release.extract(folder.path()));
+    release.extract_charts(folder.path());
     let chart = folder.path().join("charts/cairn-operator");
     let metadata = fs::read_to_string(chart.join("Chart.yaml")).unwrap();
     let metadata: Value = serde_saphyr::from_str(&metadata).unwrap();

@@ -14,7 +14,6 @@ const REST_STREAMS_TEST: Test = ("rest", "watch_stream_sends_each_event_as_line"
 const REST_LOCKS_TEST: Test = ("rest", "locks_and_elections_match_etcd");
 const REST_FIELDS_TEST: Test = ("rest", "varying_responses_have_same_fields");
 const PROBES_TEST: Test = ("rest", "probe_endpoints_match_etcd");
-const SUITE: Test = ("etcd_suite", "etcd_client_suite_passes");
 
 /// A method or a whole service, and the test that covers it. The first match wins, so methods precede their service.
 pub(crate) const RPCS: &[(&str, Test)] = &[
@@ -30,7 +29,10 @@ pub(crate) const RPCS: &[(&str, Test)] = &[
         "etcdserverpb.Maintenance.Alarm",
         ("quota", "manual_alarms_match_etcd"),
     ),
-    ("etcdserverpb.Maintenance.Status", SUITE),
+    (
+        "etcdserverpb.Maintenance.Status",
+        ("etcdctl", "output_matches_etcd_in_every_format"),
+    ),
     (
         "etcdserverpb.Maintenance.Defragment",
         ("quota", "full_store_refuses_and_recovers_like_etcd"),
@@ -172,7 +174,6 @@ pub(crate) const CLIENTS: &[(&str, Test)] = &[
         "etcdutl: snapshots",
         ("snapshots", "snapshot_works_with_etcd_tools"),
     ),
-    ("etcd's own client suite", SUITE),
     (
         "etcd's monitoring mixin",
         ("metrics", "mixin_series_all_exist"),

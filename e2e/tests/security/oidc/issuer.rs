@@ -4,25 +4,17 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::Command,
-    sync::LazyLock,
 };
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
-use e2e::{Authority, CertificateSpec, Process, client::LIMIT, free_port, replace};
+use e2e::{Authority, CertificateSpec, Process, client::LIMIT, free_port, replace, tool};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::clients::libraries::{fetch_pinned, install_npm_packages, run};
+use crate::clients::libraries::run;
 
 /// The audience of tokens for the store.
 pub const AUDIENCE: &str = "urn:cairn";
-
-/// The issuer's script, installed with its npm packages at the first use.
-static PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| {
-    let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/oidc-issuer");
-    let pins = ["package.json", "package-lock.json", "main.js"];
-    fetch_pinned(&sources, &pins, install_npm_packages).join("main.js")
-});
 
 pub struct Issuer {
     process: Option<Process>,
@@ -51,7 +43,8 @@ impl Issuer {
         self.stop();
         let port = self.port.to_string();
         let folder = self.folder.path();
-        let program = [PROGRAM.to_str().unwrap(), &port, folder.to_str().unwrap()];
+        let script = tool("clients/oidc-issuer").join("main.js");
+        let program = [script.to_str().unwrap(), &port, folder.to_str().unwrap()];
         let path = std::env::var("PATH").unwrap();
         let node = Command::new("node");
         let log = folder.join("log");

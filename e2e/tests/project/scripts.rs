@@ -1,0 +1,142 @@
+//! The scripts in `.ci` that can harm a machine, or claim a proof that does not exist.
+
+use std::{env, fs, os::unix::fs::PermissionsExt, process::Command};
+
+use e2e::{
+    etcdctl::{Outcome, assert_success},
+    process::copy,
+    programs_folder, root,
+};
+use tempfile::TempDir;
+
+/// A repository with the scripts, and with stand-ins for commands. apt's only prints its arguments.
+struct Checkout(TempDir);
+
+impl Checkout {
+    fn new() -> Self {
+        let checkout = Self(tempfile::tempdir().unwrap());
+        copy(&root().join(".ci"), &checkout.0.path().join(".ci"));
+        assert_success(checkout.run(
+            "mkdir bin e2e a b && touch a/lib.rs b/lib.rs Cargo.lock e2e/full.txt
+             echo go 1.26.0 > e2e/go.mod && echo bin > .gitignore
+             git init -q && git config user.name test && git config user.email test@example.org",
+        ));
+        checkout.stand_in("bin/apt-get", r#"echo apt-get "$@""#);
+        checkout
+    }
+
+    /// One with these shards, in which nothing is built.
+    fn with_shards(shards: &str) -> Self {
+        let checkout = Self::new();
+        checkout.stand_in(".ci/shards", shards);
+        checkout.stand_in(".ci/tools", "");
+        checkout.stand_in("bin/make", "");
+        checkout.stand_in("bin/cargo", "echo 'test result: ok. 0 passed; 0 failed'");
+        assert_success(checkout.run("git add . && git commit -qm first"));
+        checkout
+    }
+
+    fn stand_in(&self, path: &str, script: &str) {
+        let path = self.0.path().join(path);
+        fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
+        fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+    }
+
+    fn run(&self, script: &str) -> Outcome {
+        let folder = self.0.path();
+        let path = format!("{}/bin:{}", folder.display(), env::var("PATH").unwrap());
+        let mut shell = Command::new("sh");
+        shell.args(["-ec", script]).current_dir(folder).env_clear();
+        shell.envs([("PATH", &*path), ("CARGO_FLAGS", "")]);
+        shell.output().unwrap().into()
+    }
+
+    /// The names of the stale shards.
+    fn stale(&self) -> Vec<String> {
+        let outcome = self.run(".ci/full stale");
+        assert_eq!(outcome.code == 0, outcome.output.is_empty(), "{outcome:?}");
+        let name = |line: &str| line.split(' ').next().unwrap().to_owned();
+        outcome.output.lines().map(name).collect()
+    }
+}
+
+#[test]
+fn only_missing_commands_are_installed_and_nothing_is_removed() {
+    let checkout = Checkout::new();
+    checkout.stand_in("bin/present", "");
+    assert_eq!(
+        assert_success(checkout.run(".ci/needs command=present:one")),
+        ""
+    );
+
+    let output = assert_success(checkout.run(".ci/needs command=present:one command=absent:two"));
+    assert!(
+        output.ends_with(" --no-remove --no-install-recommends two\n"),
+        "{output}"
+    );
+    checkout.stand_in("bin/apt-get", "exit 100");
+    assert_eq!(checkout.run(".ci/needs command=absent:two").code, 1);
+}
+
+#[test]
+fn all_problems_are_named_before_any_installation() {
+    let checkout = Checkout::new();
+    checkout.stand_in("bin/node", "echo v18.19.0");
+    checkout.stand_in("bin/go", "[ $2 != GOVERSION ] || echo go1.19.8");
+    let outcome = checkout.run(".ci/needs command=absent node=22 go disk=9000000 memory=9000000");
+    assert_eq!((outcome.code, &*outcome.output), (1, ""));
+    for problem in ["Node 18.19.0", "Go 1.19.8", "GB free", "MB of memory"] {
+        assert!(outcome.errors.contains(problem), "{outcome:?}");
+    }
+}
+
+#[test]
+fn shard_is_stale_after_a_change_of_what_it_covers() {
+    let checkout = Checkout::with_shards("shard first a true; shard second b true");
+    assert_eq!(checkout.stale(), ["first", "second"]);
+    for (change, stale) in [
+        ("echo 'version = 2' >> Cargo.lock", &[][..]),
+        ("echo changed > a/lib.rs", &["first"]),
+        ("touch b/new.rs", &["second"]),
+        ("echo 'checksum = 2' >> Cargo.lock", &["first", "second"]),
+    ] {
+        assert_success(checkout.run(&format!(".ci/full full && {change}")));
+        assert_eq!(checkout.stale(), stale, "{change}");
+        assert_eq!(checkout.run(".ci/full full").code, 2, "not committed");
+        assert_success(checkout.run("git add . && git commit -qm change"));
+        assert_eq!(checkout.stale(), stale, "{change}, committed");
+    }
+}
+
+#[test]
+fn shard_that_fails_or_runs_no_test_stays_stale() {
+    let checkout =
+        Checkout::with_shards("shard empty a marked; shard failing a false; shard good a true");
+    assert_eq!(checkout.run(".ci/full full").code, 1);
+    assert_eq!(checkout.stale(), ["empty", "failing"]);
+}
+
+#[test]
+fn programs_need_no_cpp_library_and_no_new_glibc() {
+    let check = |program| {
+        Outcome::from(
+            Command::new(root().join(".ci/portable"))
+                .arg(program)
+                .output()
+                .unwrap(),
+        )
+    };
+    let control = check("/usr/bin/apt-get".into());
+    assert!(
+        control.code == 1 && control.errors.contains("libstdc++"),
+        "{control:?}"
+    );
+
+    // Releases are built on Debian 12. The headers of a later system choose newer functions of glibc.
+    let system = fs::read_to_string("/etc/os-release").unwrap();
+    for name in ["cairn", "cairn-operator", "kubectl-cairn"] {
+        let outcome = check(programs_folder().join(name));
+        let is_excused = |line: &str| line.contains("needs glibc") && !system.contains("bookworm");
+        assert!(outcome.errors.lines().all(is_excused), "{outcome:?}");
+    }
+}
