@@ -1,4 +1,4 @@
-# For machines with a container engine; `make images` makes the same without one.
+# For machines with a container engine; `make images` needs none.
 #   docker build --target cairn -t cairn.test/cairn:0.2.3 .
 #   docker build --target cairn-operator -t cairn.test/cairn-operator:0.2.3 .
 FROM docker.io/library/rust:1.95-bookworm AS build
