@@ -7,9 +7,9 @@ export CARGO_TARGET_DIR ?= $(CACHE)/target
 # What `make release` builds for, amd64 or arm64. Another architecture than the machine's is cross-compiled.
 NATIVE := $(subst x86_64,amd64,$(subst aarch64,arm64,$(shell uname -m)))
 RELEASE_ARCH := $(NATIVE)
-ifneq ($(RELEASE_ARCH),$(NATIVE))
 CPU_amd64 := x86_64
 CPU_arm64 := aarch64
+ifneq ($(RELEASE_ARCH),$(NATIVE))
 CPU := $(or $(CPU_$(RELEASE_ARCH)),$(error RELEASE_ARCH is amd64 or arm64, not $(RELEASE_ARCH)))
 RUST_TARGET := $(CPU)-unknown-linux-gnu
 export CROSS_COMPILE := $(CPU)-linux-gnu-
@@ -60,6 +60,8 @@ NEEDS = $(call needs_of,advisories,rust disk=5) \
 	$(call needs_of,lint,workspace go) \
 	$(call needs_of,lint formats test deps,go command=shellcheck) \
 	$(call needs_of,tools lint-pins,go) \
+	$(call needs_of,tools,$(if $(filter gate,$(TOOLS)),tests) $(if $(filter cairn-%,$(TOOLS)),server history)) \
+	$(call needs_of,dist,$(foreach other,$(filter-out $(NATIVE),$(ARCHITECTURES)),cross=$(CPU_$(other)))) \
 	$(call needs_of,images dist,workspace go images) \
 	$(call needs_of,dist,command=dpkg-shlibdeps:dpkg-dev command=ssh-keygen:openssh-client) \
 	$(call needs_of,bench bench-foreign bench-client scale pictures,workspace go command=strace) \

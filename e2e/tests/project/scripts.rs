@@ -17,7 +17,7 @@ impl Checkout {
         let checkout = Self(tempfile::tempdir().unwrap());
         copy(&root().join(".ci"), &checkout.0.path().join(".ci"));
         assert_success(checkout.run(
-            "mkdir bin e2e a b && touch a/lib.rs b/lib.rs Cargo.lock e2e/full.txt
+            "mkdir bin e2e a b && touch a/lib.rs b/lib.rs Cargo.lock Cargo.toml e2e/full.txt
              echo go 1.26.0 > e2e/go.mod && echo bin > .gitignore
              git init -q && git config user.name test && git config user.email test@example.org",
         ));
@@ -97,6 +97,9 @@ fn shard_is_stale_after_a_change_of_what_it_covers() {
     for (change, stale) in [
         ("echo 'version = 2' >> Cargo.lock", &[][..]),
         ("echo changed > a/lib.rs", &["first"]),
+        ("sed -i 's/b true/b :/' .ci/shards", &["second"]),
+        ("echo 'version = 2' >> Cargo.toml", &[]),
+        ("echo 'lto = true' >> Cargo.toml", &["first", "second"]),
         ("touch b/new.rs", &["second"]),
         ("echo 'checksum = 2' >> Cargo.lock", &["first", "second"]),
     ] {
@@ -114,6 +117,14 @@ fn shard_that_fails_or_runs_no_test_stays_stale() {
         Checkout::with_shards("shard empty a marked; shard failing a false; shard good a true");
     assert_eq!(checkout.run(".ci/full full").code, 1);
     assert_eq!(checkout.stale(), ["empty", "failing"]);
+}
+
+#[test]
+fn edit_during_a_run_leaves_no_result() {
+    let checkout =
+        Checkout::with_shards("shard edited a 'echo mended > a/lib.rs && git checkout -q a'");
+    assert_eq!(checkout.run(".ci/full full").code, 2);
+    assert_eq!(checkout.stale(), ["edited"]);
 }
 
 #[test]
