@@ -2,7 +2,7 @@
 # Runs in the virtual machine of `stock.sh kernel`: the package's units under systemd, then a Kubernetes with one EtcdCluster.
 set -euxo pipefail
 [ "$(systemd-detect-virt)" = qemu ]
-export CAIRN_SLOWDOWN=5 ETCDCTL_DIAL_TIMEOUT=60s ETCDCTL_COMMAND_TIMEOUT=60s PATH=/cairn/programs:$PATH
+export CAIRN_SLOWDOWN=20 ETCDCTL_DIAL_TIMEOUT=60s ETCDCTL_COMMAND_TIMEOUT=60s PATH=/cairn/programs:$PATH
 trap 'journalctl --no-pager -n 40 -u "cairn*"; tail -n 15 ~/.cache/cairn/k8s/{,run/}logs/*.log; k8s kubectl describe pods -A' ERR
 
 # The server and the archiver work within the hardening of their units.

@@ -89,7 +89,7 @@ try_kernel() {
     umount --lazy "$system"/{dev,proc,sys}
     mkfs.ext4 -q -d "$system" "$WORK/disk" 6G
 
-    timeout --foreground 1h qemu-system-x86_64 -cpu max -smp 2 -m 4G -nic none -display none -serial stdio -no-reboot \
+    timeout --foreground 1h qemu-system-x86_64 -cpu Nehalem -smp 2 -m 4G -nic none -display none -serial stdio -no-reboot \
         -kernel "$system"/boot/vmlinuz-* -initrd "$system"/boot/initrd.img-* \
         -append 'root=/dev/nvme0n1 rw console=ttyS0 quiet mitigations=off systemd.unit=guest.service' \
         -drive "file=$WORK/disk,format=raw,if=none,id=disk,cache=unsafe" -device nvme,drive=disk,serial=1 < /dev/null | tee "$WORK/log"

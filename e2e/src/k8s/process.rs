@@ -30,6 +30,7 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
         .env_clear()
         .env("PATH", SEARCH_PATH)
         .env("HOME", "/root")
+        .envs(std::env::vars_os().filter(|(name, _)| name == "CAIRN_SLOWDOWN"))
         .stdin(Stdio::null());
     command
 }
@@ -103,7 +104,8 @@ pub fn wait_for<T>(
     limit: Duration,
     mut attempt: impl FnMut() -> Result<Option<T>>,
 ) -> Result<T> {
-    let limit = limit * crate::setting("CAIRN_SLOWDOWN", 1) as u32;
+    let slowdown = crate::setting("CAIRN_SLOWDOWN", 1) as u32;
+    let limit = limit * slowdown;
     let began = Instant::now();
     loop {
         if let Some(found) = attempt().with_context(|| format!("waiting for {what}"))? {
@@ -112,7 +114,7 @@ pub fn wait_for<T>(
         if began.elapsed() > limit {
             bail!("still waiting for {what} after {} s", limit.as_secs());
         }
-        thread::sleep(POLL_INTERVAL);
+        thread::sleep(POLL_INTERVAL * slowdown);
     }
 }
 
