@@ -15,7 +15,7 @@ use e2e::{
     etcdctl::{Outcome, assert_success},
     migration::{Migration, successors},
     pages, previous,
-    process::page,
+    process::{page, wait_for_page},
     program, root,
     sites::Site,
     tool,
@@ -105,7 +105,8 @@ fn offered_flags() -> BTreeSet<String> {
             continue;
         }
         let lines = help.output.lines();
-        for line in lines.filter(|line| !line.contains("not accepted")) {
+        let is_refused = |line: &str| line.ends_with("not accepted)") || line.ends_with("refused)");
+        for line in lines.filter(|line| !is_refused(line)) {
             let names = line
                 .split_whitespace()
                 .take_while(|word| word.starts_with('-'));
@@ -115,12 +116,16 @@ fn offered_flags() -> BTreeSet<String> {
     flags
 }
 
-/// The metrics of a member that has served a write, as `NAME TYPE`.
-fn offered_metrics() -> BTreeSet<String> {
+/// The metrics of a member that has served a write, as `NAME TYPE`. Some appear a moment after the start, so it
+/// waits for the `expected` ones.
+fn offered_metrics(expected: &[&str]) -> BTreeSet<String> {
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(Kind::Cairn, folder.path(), &[]);
     etcdctl(&server, "put key value");
     let port = server.url().rsplit(':').next().unwrap().parse().unwrap();
+    for metric in expected {
+        wait_for_page(port, "/metrics", 200, &format!("# TYPE {metric}\n"));
+    }
     let (_, text) = page(port, "/metrics").unwrap();
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     types.map(str::to_owned).collect()
@@ -128,13 +133,13 @@ fn offered_metrics() -> BTreeSet<String> {
 
 #[test]
 fn flags_and_metrics_of_each_release_are_offered() {
-    for (file, offered) in [
-        ("flags.txt", offered_flags()),
-        ("server-metrics.txt", offered_metrics()),
-    ] {
-        for release in recorded_releases() {
-            let recorded = read_recorded(release.name(), file);
-            assert!(recorded.lines().count() > 50, "{release:?}: {file}");
+    let flags = offered_flags();
+    for release in recorded_releases() {
+        let [old_flags, old_metrics] =
+            ["flags.txt", "server-metrics.txt"].map(|file| read_recorded(release.name(), file));
+        let metrics = offered_metrics(&Vec::from_iter(old_metrics.lines()));
+        for (recorded, offered) in [(old_flags, &flags), (old_metrics, &metrics)] {
+            assert!(recorded.lines().count() > 50, "{release:?}: {recorded}");
             let gone: Vec<&str> = recorded
                 .lines()
                 .filter(|line| !offered.contains(*line))
@@ -303,7 +308,7 @@ fn record() {
     .unwrap();
     for (file, lines) in [
         ("flags.txt", flags),
-        ("server-metrics.txt", offered_metrics()),
+        ("server-metrics.txt", offered_metrics(&[])),
     ] {
         fs::write(output.join(file), Vec::from_iter(lines).join("\n") + "\n").unwrap();
     }
