@@ -54,13 +54,14 @@ fmt: ## Format every crate and Go package.
 
 # What each target needs of the machine, in the words of .ci/needs. That of all goals is checked at once, before the first build.
 needs_of = $(if $(filter $(1),$(MAKECMDGOALS)),$(2))
-NEEDS = $(call needs_of,advisories,rust disk=5) \
-	$(call needs_of,run server release release-server rocksdb fuzz,server $(CROSS_NEEDS)) \
+NEEDS = $(CROSS_NEEDS) $(call needs_of,advisories,rust disk=5) \
+	$(call needs_of,run server release release-server rocksdb fuzz,server) \
 	$(call needs_of,build check sim clippy,workspace) \
 	$(call needs_of,lint,workspace go) \
 	$(call needs_of,lint formats test deps,go command=shellcheck) \
 	$(call needs_of,tools lint-pins,go) \
-	$(call needs_of,tools,$(if $(filter gate,$(TOOLS)),tests) $(if $(filter cairn-%,$(TOOLS)),server history)) \
+	$(call needs_of,tools,$(if $(filter gate languages applications clients/%,$(TOOLS)),tests) $(if $(filter languages %/java,$(TOOLS)),java)) \
+	$(call needs_of,tools,$(if $(filter debian13,$(TOOLS)),root command=debootstrap) $(if $(filter cairn-%,$(TOOLS)),server history)) \
 	$(call needs_of,dist,$(foreach other,$(filter-out $(NATIVE),$(ARCHITECTURES)),cross=$(CPU_$(other)))) \
 	$(call needs_of,images dist,workspace go images) \
 	$(call needs_of,dist,command=dpkg-shlibdeps:dpkg-dev command=ssh-keygen:openssh-client) \
@@ -70,7 +71,8 @@ NEEDS = $(call needs_of,advisories,rust disk=5) \
 	$(call needs_of,record,workspace go history) \
 	$(call needs_of,demo k8s-up,workspace go kubernetes disk=25) \
 	$(call needs_of,etcd-suite,workspace go root command=ip:iproute2) \
-	$(call needs_of,deps test full soak e2e crash differential power operator-%,tests)
+	$(call needs_of,e2e crash differential operator-faults,tests) \
+	$(call needs_of,deps test full soak power operator-e2e operator-cost,gate)
 
 .PHONY: needs
 needs:
@@ -167,6 +169,7 @@ check: clippy ## Check formats, wording and lints, and run the unit tests (no ro
 .PHONY: images
 images: build release ## Make the OCI archives of server, operator and test tools; no container engine is needed.
 	.ci/tools etcdctl etcdutl
+	$(if $(RUST_TARGET),GOARCH=$(RELEASE_ARCH) .ci/tools etcdctl etcdutl)
 	CAIRN_PROGRAMS=$(RELEASE) $(K8S) images $(CACHE)/images
 
 # As in: make dist REPOSITORY=https://github.com/OWNER/cairn SIGNING_KEY=~/.ssh/release
@@ -205,7 +208,7 @@ gate:
 # As in: make full SHARD='crash power'.
 SHARD :=
 .PHONY: full
-full: needs ## Run the long checks with new seeds (hours), or the shards that SHARD names. Results go to e2e/full.txt.
+full: needs ## Run the long checks with new seeds (hours, root), or the shards that SHARD names. Results go to e2e/full.txt.
 	@.ci/full full $(SHARD)
 
 .PHONY: soak
@@ -311,7 +314,7 @@ operator-faults: build tools ## Test the operator with LIVES=5000 random event s
 
 .PHONY: operator-e2e
 operator-e2e: build tools ## Test the operator on a real Kubernetes: node failures, volumes, damaged data, certificates, upgrades (an hour, root).
-	.ci/tools $(foreach commit,$(shell .ci/previous list | sed -n '1p; $$p'),cairn-$(commit) cairn-operator-$(commit))
+	.ci/tools $(foreach commit,$(shell .ci/previous list | sed -n '$(if $(CAIRN_PREVIOUS),p,1p; $$p)'),cairn-$(commit) cairn-operator-$(commit))
 	cargo test $(CARGO_FLAGS) --test e2e_tests -- --ignored --nocapture --test-threads=1 operator::
 
 .PHONY: operator-cost

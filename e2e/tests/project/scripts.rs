@@ -100,6 +100,7 @@ fn shard_is_stale_after_a_change_of_what_it_covers() {
         ("sed -i 's/b true/b :/' .ci/shards", &["second"]),
         ("echo 'version = 2' >> Cargo.toml", &[]),
         ("echo 'lto = true' >> Cargo.toml", &["first", "second"]),
+        ("touch a.rs", &["first"]),
         ("touch b/new.rs", &["second"]),
         ("echo 'checksum = 2' >> Cargo.lock", &["first", "second"]),
     ] {
@@ -117,6 +118,12 @@ fn shard_that_fails_or_runs_no_test_stays_stale() {
         Checkout::with_shards("shard empty a marked; shard failing a false; shard good a true");
     assert_eq!(checkout.run(".ci/full full").code, 1);
     assert_eq!(checkout.stale(), ["empty", "failing"]);
+}
+
+#[test]
+fn settings_of_the_shell_do_not_reach_a_shard() {
+    let checkout = Checkout::with_shards("shard faults a '! printenv CAIRN_FAULTS'");
+    assert_success(checkout.run("CAIRN_FAULTS=none .ci/full full"));
 }
 
 #[test]
