@@ -99,7 +99,14 @@ async fn proxy_is_chosen_as_kubectl_does() {
     for case @ (host, configured, variable, exceptions, is_proxied) in [
         (remote, "", &*url, "", true),
         (remote, "", url.trim_start_matches("http://"), "", true),
-        (remote, "", &url, "127.0.0.1,<local>,", true),
+        (
+            remote,
+            "",
+            &format!("{}/", &url["http://".len()..]),
+            "",
+            true,
+        ),
+        (remote, "", &url, "127.0.0.1,<local>,10.0.0.0/33,", true),
         (remote, "", &url, ",example.org, 0.0.0.0/8", false),
         (remote, "", &url, &format!("{remote}:{port}"), false),
         (remote, "", &url, "example.org,*", false),

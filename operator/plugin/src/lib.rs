@@ -77,7 +77,7 @@ pub fn run(arguments: Vec<OsString>) -> ExitCode {
 
 /// Runs a command on a new runtime, and prints its error.
 fn block_on(work: impl Future<Output = Result<ExitCode>>) -> ExitCode {
-    proxy::drop_invalid_exceptions();
+    proxy::normalize_variables();
     let runtime = Builder::new_current_thread().enable_all().build();
     let result = runtime
         .context("could not start the runtime")

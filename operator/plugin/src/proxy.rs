@@ -16,6 +16,11 @@ fn variable(name: &str) -> Option<String> {
         .find(|value| !value.trim().is_empty())
 }
 
+fn with_scheme(url: &str) -> String {
+    let scheme = if url.contains("://") { "" } else { "http://" };
+    format!("{scheme}{url}")
+}
+
 /// The proxy through which `server` is reached. `configured` is the `proxy-url` of the kubeconfig.
 pub fn choose(server: &Uri, configured: Option<String>) -> Result<Option<Uri>> {
     let (name, default_port) = match server.scheme_str() {
@@ -33,21 +38,28 @@ pub fn choose(server: &Uri, configured: Option<String>) -> Result<Option<Uri>> {
         _ => return Ok(None),
     };
 
-    let scheme = if url.contains("://") { "" } else { "http://" };
     // The error omits the URL, because it may contain a password.
-    let url = format!("{scheme}{url}").parse();
+    let url = with_scheme(&url).parse();
     url.map(Some)
         .with_context(|| format!("{source} must have the form http://[USER:PASSWORD@]HOST:PORT"))
 }
 
-/// Removes the entries of `NO_PROXY` that name no host, such as the empty one after a last comma. kubectl ignores them,
-/// and kube would not load the kubeconfig. It must run before the process has a second thread.
+/// Rewrites what kubectl accepts, and what would keep kube from loading the kubeconfig: a proxy without a scheme, and
+/// entries of `NO_PROXY` that name no host. It must run before the process has a second thread.
 #[allow(unsafe_code)]
-pub fn drop_invalid_exceptions() {
+pub fn normalize_variables() {
+    // SAFETY: no other thread reads the environment. Both programs run the plugin first in their `main`.
+    let set = |name: &str, value: String| unsafe { env::set_var(name, value) };
+    if let Some(url) = variable("HTTPS_PROXY") {
+        set("HTTPS_PROXY", with_scheme(&url));
+    }
+
     let names_hosts = |entry: &&str| {
-        let (network, _bits) = entry.split_once('/').unwrap_or((entry, ""));
-        network.parse::<IpAddr>().is_ok()
-            || entry.parse::<Uri>().is_ok_and(|uri| uri.host().is_some())
+        let (network, bits) = entry.split_once('/').unwrap_or((entry, "0"));
+        match (network.parse::<IpAddr>(), bits.parse::<u8>()) {
+            (Ok(network), Ok(bits)) => bits <= if network.is_ipv4() { 32 } else { 128 },
+            _ => entry.parse::<Uri>().is_ok_and(|uri| uri.host().is_some()),
+        }
     };
     for name in ["NO_PROXY", "no_proxy"] {
         let Ok(value) = env::var(name) else { continue };
@@ -57,7 +69,6 @@ pub fn drop_invalid_exceptions() {
         } else {
             entries.filter(names_hosts).collect::<Vec<_>>().join(",")
         };
-        // SAFETY: no other thread reads the environment. Both programs run the plugin first in their `main`.
-        unsafe { env::set_var(name, cleaned) };
+        set(name, cleaned);
     }
 }
