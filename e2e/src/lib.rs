@@ -28,6 +28,7 @@ pub mod failpoints;
 #[path = "../../server/net/tls/src/tests/forge.rs"]
 pub mod forge;
 mod helm;
+pub mod http;
 mod http_proxy;
 pub mod k8s;
 mod link;

@@ -5,8 +5,7 @@ use std::{
     collections::BTreeMap,
     fs::{self, File},
     hash::{DefaultHasher, Hasher},
-    io::{Read, Write},
-    net::TcpStream,
+    io::Read,
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Output, Stdio},
     time::{Duration, Instant},
@@ -14,7 +13,7 @@ use std::{
 
 use serde_json::Value;
 
-use crate::server::programs_folder;
+use crate::{http::HttpRequest, server::programs_folder};
 
 /// Timeout for any wait on a busy machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -253,17 +252,11 @@ pub fn contents(folder: &Path) -> BTreeMap<PathBuf, (u64, u64)> {
     listing
 }
 
-/// Sends an HTTP/1.0 GET to a local port. Returns the status code and the body, or `None` if there is no response.
+/// Sends a GET to a local port. Returns the status code and the body, or `None` if there is no response.
 pub fn page(port: u16, path: &str) -> Option<(u16, String)> {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
-    stream.set_read_timeout(Some(WAIT_TIMEOUT)).ok()?;
-    write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").ok()?;
-    let mut response = Vec::new();
-    stream.read_to_end(&mut response).ok()?;
-    let response = String::from_utf8_lossy(&response);
-    let (head, body) = response.split_once("\r\n\r\n")?;
-    let status = head.split(' ').nth(1)?.parse().ok()?;
-    Some((status, body.to_owned()))
+    let request = HttpRequest::new("GET", path).with_headers(&[("Host", "localhost")]);
+    let response = request.begin(port).ok()?.finish().ok()?;
+    Some((response.status, response.body))
 }
 
 /// Polls until the page has the expected status and text.

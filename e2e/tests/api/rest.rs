@@ -3,7 +3,6 @@
 
 mod concurrency;
 mod endpoints;
-pub(crate) mod http;
 mod origins;
 mod race;
 mod random;
@@ -12,8 +11,8 @@ mod streams;
 
 use std::time::Instant;
 
+use e2e::http::{self, HttpRequest, HttpResponse, TIMEOUT, normalized};
 use e2e::{Kind, Server, free_port};
-use http::{HttpRequest, HttpResponse, TIMEOUT, normalized};
 use serde_json::Value;
 
 /// The value of the `serializable` argument of `get` that asks for a linearizable read.

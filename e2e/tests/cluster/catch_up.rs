@@ -9,7 +9,10 @@ use e2e::{
     previous,
 };
 
-use crate::cluster::lag::Lag;
+use crate::{
+    cluster::lag::Lag,
+    durability::snapshots::{state, wait_until, wal_bytes, write_workload},
+};
 
 /// The timeout of every wait, long enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -28,9 +31,19 @@ async fn catch_up(sender_kind: Kind, receiver_kind: Kind) -> String {
     let value = "v".repeat(8000);
     put(servers[0].url(), "first", &value).await;
 
+    // Between members of this build, leases and a compacted history must arrive too.
+    let is_this_build = (sender_kind, receiver_kind) == (Kind::Cairn, Kind::Cairn);
+    if is_this_build {
+        write_workload(&servers[0], 1);
+    }
+
     // Stop the third member, and write until the others have dropped the log entries that it needs.
     servers[2].kill();
     let lag = Lag::begin(&servers[0]);
+    if is_this_build {
+        put(servers[0].url(), "alive", "1").await;
+        write_workload(&servers[0], 2);
+    }
     let began = Instant::now();
     let mut round = 0;
     // Only Cairn reports its truncations. etcd truncates its raft log every 20 entries, so `ROUNDS` is enough there.
@@ -41,6 +54,12 @@ async fn catch_up(sender_kind: Kind, receiver_kind: Kind) -> String {
             put(servers[0].url(), &format!("{round}/{key}"), &value).await;
         }
         round += 1;
+    }
+
+    for name in ["a", "b"].into_iter().filter(|_| is_this_build) {
+        wait_until("a short log", || {
+            wal_bytes(&folder.path().join(name)) < 600_000
+        });
     }
 
     // Writes continue while the snapshot is sent.
@@ -77,14 +96,43 @@ async fn catch_up(sender_kind: Kind, receiver_kind: Kind) -> String {
     servers[2].restart();
     put(servers[2].url(), "last", "1").await;
     wait_for_equal_hashes(&urls).await;
+    if is_this_build {
+        lag_again_and_kill_all(&mut servers, &urls).await;
+    }
     log
+}
+
+/// Lets a member that stayed up fall behind too. The states must be equal, also after a kill of all members.
+async fn lag_again_and_kill_all(servers: &mut [Server], urls: &[&str]) {
+    let assert_equal_states = async |servers: &[Server]| {
+        put(urls[0], "alive", "2").await;
+        wait_for_equal_hashes(urls).await;
+        let states: Vec<_> = servers.iter().map(state).collect();
+        assert_eq!((&states[0], &states[0]), (&states[1], &states[2]));
+    };
+    assert_equal_states(servers).await;
+
+    servers[0].kill();
+    for key in 0..150 {
+        put(urls[1], &format!("again/{}", key % 40), &"v".repeat(8000)).await;
+    }
+    write_workload(&servers[1], 3);
+    servers[0].restart();
+    assert_equal_states(servers).await;
+
+    for step in [Server::kill, Server::relaunch, Server::wait_ready] {
+        servers.iter_mut().for_each(step);
+    }
+    assert_equal_states(servers).await;
 }
 
 #[tokio::test]
 async fn cairn_receives_engine_files_from_cairn() {
     let log = catch_up(Kind::Cairn, Kind::Cairn).await;
     assert!(
-        log.contains(ENGINE_FILES_FORMAT) && !log.contains(DATABASE_FORMAT),
+        log.contains("applied snapshot")
+            && log.contains(ENGINE_FILES_FORMAT)
+            && !log.contains(DATABASE_FORMAT),
         "{log}"
     );
 }

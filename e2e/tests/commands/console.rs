@@ -2,7 +2,11 @@
 
 use std::{env, fs, path::Path, process::Command, time::Duration};
 
-use e2e::{Kind, Member, Process, Server, root, tool};
+use e2e::{
+    Kind, Member, Process, Server,
+    http::{HttpRequest, HttpResponse},
+    root, tool,
+};
 use etcd_client::{Client, LockOptions, PutOptions, Txn, TxnOp};
 use k8s_pb::{
     api::core::v1::Secret,
@@ -12,10 +16,7 @@ use prost::Message;
 use tokio::time::sleep;
 
 use super::inspect::{Ended, cairn};
-use crate::{
-    api::rest::http::{HttpRequest, HttpResponse},
-    clients::{libraries::run, mcp::wait_until},
-};
+use crate::clients::{libraries::run, mcp::wait_until};
 
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// The folders of the store in the pictures, each with its number of keys and the size of their values.

@@ -270,38 +270,15 @@ const SHORT_LOG_FLAGS: [&str; 2] = [
     "--snapshot-catchup-entries=10",
 ];
 
-fn wait_until(what: &str, holds: impl FnMut() -> bool) {
-    wait_until_or_explain(what, holds, String::new);
-}
-
-/// Waits until a condition holds. After a timeout, the panic includes the text from `explain`.
-fn wait_until_or_explain(
-    what: &str,
-    mut holds: impl FnMut() -> bool,
-    explain: impl Fn() -> String,
-) {
+pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
     while !holds() {
-        assert!(
-            began.elapsed() < TIMEOUT,
-            "timed out waiting for {what}\n{}",
-            explain()
-        );
+        assert!(began.elapsed() < TIMEOUT, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
 
-/// The last log lines of all members.
-fn last_output_lines(servers: &[Server]) -> String {
-    let tail = |server: &Server| -> String {
-        let log = server.log();
-        let lines: Vec<&str> = log.lines().collect();
-        lines[lines.len().saturating_sub(30)..].join("\n")
-    };
-    servers.iter().map(tail).collect::<Vec<_>>().join("\n\n")
-}
-
-fn wal_bytes(data: &Path) -> u64 {
+pub(crate) fn wal_bytes(data: &Path) -> u64 {
     let files = std::fs::read_dir(data.join("member/wal"))
         .unwrap()
         .map(|file| file.unwrap());
@@ -346,83 +323,6 @@ fn log_truncation_keeps_data() {
     std::fs::remove_dir_all(&engine).unwrap();
     std::fs::rename(folder.path().join("aside"), &engine).unwrap();
     server.restart();
-}
-
-#[test]
-fn lagging_member_catches_up_by_snapshot() {
-    let folder = tempfile::tempdir().unwrap();
-    let flags = || {
-        SHORT_LOG_FLAGS
-            .iter()
-            .map(|&flag| flag.to_owned())
-            .collect()
-    };
-    let members: Vec<Member> = ["a", "b", "c"]
-        .iter()
-        .map(|name| Member::new(Kind::Cairn, name).with_flags(flags()))
-        .collect();
-    let mut servers = Server::start_cluster(folder.path(), &members);
-    write_workload(&servers[0], 1);
-
-    let value = "v".repeat(8000);
-    // In each round one member is down while the others write more than their logs keep.
-    for (round, lagging_index) in [2, 0].into_iter().enumerate() {
-        servers[lagging_index].kill();
-        let running_index = (lagging_index + 1) % 3;
-        wait_until("a leader", || {
-            let put = etcdctl(&servers[running_index]).run(&["put", "alive", "1"]);
-            put.code == 0
-        });
-        for n in 0..150 {
-            let key = format!("r{round}/{}", n % 40);
-            assert_success(etcdctl(&servers[running_index]).run_with_input(&["put", &key], &value));
-        }
-        write_workload(&servers[running_index], round + 2);
-        // Make sure that the running members have truncated their logs, so that a snapshot is needed.
-        if round == 0 {
-            for (server, name) in servers.iter().zip(["a", "b", "c"]) {
-                let data_dir = folder.path().join(name);
-                let is_up = server.url() != servers[lagging_index].url();
-                wait_until("a short log", || !is_up || wal_bytes(&data_dir) < 600_000);
-            }
-        }
-
-        servers[lagging_index].restart();
-        if round == 0 {
-            // In round 1 the log may suffice, because a leader retains entries for a while after sending a snapshot.
-            wait_until_or_explain(
-                "the snapshot's arrival",
-                || servers[lagging_index].log().contains("applied snapshot"),
-                || last_output_lines(&servers),
-            );
-        }
-        let last_revision = revision(&servers[running_index]);
-        wait_until("the same revision", || {
-            revision(&servers[lagging_index]) >= last_revision
-        });
-        let states: Vec<State> = servers.iter().map(state).collect();
-        assert_eq!(states[0], states[1], "round {round}");
-        assert_eq!(states[0], states[2], "round {round}");
-    }
-
-    // The state from the snapshots survives a kill of all members.
-    for server in &mut servers {
-        server.kill();
-    }
-    for server in &mut servers {
-        server.relaunch();
-    }
-    for server in &mut servers {
-        server.wait_ready();
-    }
-    wait_until("a leader", || {
-        etcdctl(&servers[0]).run(&["put", "alive", "2"]).code == 0
-    });
-    let last_revision = revision(&servers[0]);
-    for server in &servers[1..] {
-        wait_until("the same revision", || revision(server) >= last_revision);
-        assert_eq!(state(server), state(&servers[0]));
-    }
 }
 
 /// Starts Cairn on etcd's data with missing JWT key files, so that it fails after the takeover is complete.

@@ -6,7 +6,7 @@ mod limits;
 use e2e::{Etcdctl, Server, etcdctl::assert_success, tool};
 use serde_json::Value;
 
-use crate::api::rest::http::{HttpRequest, HttpResponse};
+use e2e::http::{HttpRequest, HttpResponse};
 
 const AS_ROOT: &str = "--user=root:root-password";
 const AS_ANN: &str = "--user=ann:ann-password";

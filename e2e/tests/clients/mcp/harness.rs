@@ -1,13 +1,17 @@
 //! An instance of `cairn mcp` over HTTP, and a minimal client of the specification 2026-07-28.
 
 use std::{
-    io::{self, Read, Write},
-    net::TcpStream,
+    io,
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
-use e2e::{Kind, Process, Server, client::LIMIT, free_port};
+use e2e::{
+    Kind, Process, Server,
+    client::LIMIT,
+    free_port,
+    http::{HttpRequest, PendingRequest},
+};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -130,26 +134,26 @@ impl Client {
     }
 
     /// Sends a request without waiting for the response. `headers` are extra header lines, which may replace `Host`.
-    pub fn send(&self, request: &Value, headers: &[&str]) -> io::Result<TcpStream> {
+    pub fn send(&self, request: &Value, headers: &[&str]) -> io::Result<PendingRequest> {
         let mut header_lines = required_headers_for(request);
-        if !headers.iter().any(|line| line.starts_with("Host:")) {
-            header_lines.push(format!("Host: 127.0.0.1:{}", self.port));
-        }
         header_lines.extend(headers.iter().map(|line| (*line).to_owned()));
         self.send_to(PATH, &header_lines.join("\r\n"), request)
     }
 
-    fn send_to(&self, path: &str, header_lines: &str, message: &Value) -> io::Result<TcpStream> {
+    fn send_to(
+        &self,
+        path: &str,
+        header_lines: &str,
+        message: &Value,
+    ) -> io::Result<PendingRequest> {
         let body = message.to_string();
-        let mut stream = TcpStream::connect(("127.0.0.1", self.port))?;
-        stream.set_read_timeout(Some(2 * LIMIT))?;
-        let text = format!(
-            "POST {path} HTTP/1.1\r\n{header_lines}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
-            body.len()
-        );
-        // Errors are ignored: the server may respond and close before it has read a request that is too large.
-        let _ = stream.write_all(text.as_bytes());
-        Ok(stream)
+        let headers: Vec<_> = header_lines
+            .lines()
+            .map(|line| line.split_once(": ").unwrap())
+            .collect();
+        HttpRequest::post(path, &body)
+            .with_headers(&headers)
+            .begin(self.port)
     }
 
     /// Posts a request, and returns the HTTP status and body of the response.
@@ -192,7 +196,7 @@ impl Client {
     }
 
     /// Begins a call, whose result [`finish_call`] reads.
-    pub fn begin_call(&self, tool: &str, arguments: Value) -> TcpStream {
+    pub fn begin_call(&self, tool: &str, arguments: Value) -> PendingRequest {
         self.send(&tool_call(tool, arguments), &[]).unwrap()
     }
 
@@ -253,22 +257,16 @@ pub fn required_headers_for(request: &Value) -> Vec<String> {
     header_lines
 }
 
-/// Reads a response until the connection closes, and returns its HTTP status and body.
-fn receive(mut stream: TcpStream) -> io::Result<(u16, String)> {
-    let mut bytes = Vec::new();
-    // A read error counts only if no response came: the server may reset the connection after responding.
-    let read = stream.read_to_end(&mut bytes);
-    let text = String::from_utf8_lossy(&bytes);
-    let Some((head, body)) = text.split_once("\r\n\r\n") else {
-        return Err(read.err().unwrap_or(io::ErrorKind::UnexpectedEof.into()));
-    };
-    let status = head.split(' ').nth(1).unwrap().parse().unwrap();
-    Ok((status, body.to_owned()))
+/// The HTTP status and body of the response.
+fn receive(request: PendingRequest) -> io::Result<(u16, String)> {
+    request
+        .finish()
+        .map(|response| (response.status, response.body))
 }
 
 /// Waits for the result of a call.
 #[track_caller]
-pub fn finish_call(stream: TcpStream) -> Result<Value, Value> {
+pub fn finish_call(stream: PendingRequest) -> Result<Value, Value> {
     let (status, body) = receive(stream).unwrap();
     assert_eq!(status, 200, "{body}");
     tool_result(&serde_json::from_str(&body).unwrap())

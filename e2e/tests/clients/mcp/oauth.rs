@@ -1,6 +1,6 @@
 //! `cairn mcp` as an OAuth resource server, with a real issuer.
 
-use std::{io::Read, path::Path};
+use std::path::Path;
 
 use e2e::{Etcdctl, Kind, Process, Server, etcdctl::assert_success, process::page, replace, tool};
 use serde_json::{Value, json};
@@ -51,18 +51,16 @@ fn bearer(token: &str) -> String {
 
 /// Calls `tools/list`, and returns the HTTP status and the `WWW-Authenticate` headers of the response.
 fn get_challenges(mcp: &McpInstance, headers: &[&str]) -> (u16, Vec<String>) {
-    let mut response = String::new();
-    let mut stream = mcp
-        .send(&request("tools/list", json!({})), headers)
-        .unwrap();
-    // The error is ignored, because the server may reset the connection after responding.
-    let _ = stream.read_to_string(&mut response);
-    // The response begins with `HTTP/1.1 ` and the three digits of its status.
-    let status = response[9..12].parse().unwrap();
+    let pending = mcp.send(&request("tools/list", json!({})), headers);
+    let response = pending.unwrap().response();
     let challenges = response
-        .lines()
-        .filter_map(|line| line.strip_prefix("www-authenticate: "));
-    (status, challenges.map(str::to_owned).collect())
+        .headers
+        .get("www-authenticate")
+        .map_or("", String::as_str);
+    (
+        response.status,
+        challenges.lines().map(str::to_owned).collect(),
+    )
 }
 
 #[test]

@@ -1,8 +1,11 @@
 //! An HTTP/1.1 client that shows the bytes on the wire, and each chunk of a stream as it arrives.
 
+// The fields and constructors have the names of HTTP.
+#![allow(missing_docs)]
+
 use std::{
     collections::BTreeMap,
-    io::{BufRead, BufReader, Read, Write},
+    io::{self, BufRead, BufReader, Read, Write},
     net::TcpStream,
     time::Duration,
 };
@@ -63,18 +66,23 @@ impl<'a> HttpRequest<'a> {
 
     /// Sends the request and reads the head of the response.
     pub fn open(&self, port: u16) -> StreamingResponse {
-        let mut pending = PendingRequest::new(self, port, Some(self.body.len()));
+        self.begin(port).unwrap().response()
+    }
+
+    /// Sends the request, and does not wait for the response.
+    pub fn begin(&self, port: u16) -> io::Result<PendingRequest> {
+        let mut pending = PendingRequest::new(self, port, Some(self.body.len()))?;
         pending.send(self.body);
-        pending.response()
+        Ok(pending)
     }
 
     /// Starts a request with a chunked body.
     pub fn begin_chunked(&self, port: u16) -> PendingRequest {
-        PendingRequest::new(self, port, None)
+        PendingRequest::new(self, port, None).unwrap()
     }
 }
 
-/// A request whose body is incomplete.
+/// A request whose response has not been read. Dropping it closes the connection.
 pub struct PendingRequest {
     stream: TcpStream,
     chunked: bool,
@@ -83,10 +91,10 @@ pub struct PendingRequest {
 
 impl PendingRequest {
     /// Connects and sends the head of a request. Without a `length`, the body is chunked.
-    fn new(request: &HttpRequest<'_>, port: u16, length: Option<usize>) -> Self {
-        let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        stream.set_nodelay(true).unwrap();
+    fn new(request: &HttpRequest<'_>, port: u16, length: Option<usize>) -> io::Result<Self> {
+        let mut stream = TcpStream::connect(("127.0.0.1", port))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_nodelay(true)?;
         let length_line = match length {
             // Like ordinary clients, announce an empty body only in a POST.
             Some(0) if request.method != "POST" => String::new(),
@@ -95,12 +103,12 @@ impl PendingRequest {
         };
 
         let head = request.head(port);
-        write!(stream, "{head}{length_line}\r\n").unwrap();
-        Self {
+        stream.write_all(format!("{head}{length_line}\r\n").as_bytes())?;
+        Ok(Self {
             stream,
             chunked: length.is_none(),
             is_head_method: request.method == "HEAD",
-        }
+        })
     }
 
     /// Sends a chunk of the body.
@@ -116,32 +124,47 @@ impl PendingRequest {
 
     /// Reads the status and headers of the response. The request's body may still be continued afterwards.
     pub fn response(&self) -> StreamingResponse {
-        let mut reader = BufReader::new(self.stream.try_clone().unwrap());
+        self.try_response().unwrap()
+    }
+
+    /// Reads the whole response from a server that may die meanwhile. Bytes that are no UTF-8 are replaced.
+    pub fn finish(self) -> io::Result<HttpResponse> {
+        let mut response = self.try_response()?;
+        let body = String::from_utf8_lossy(&response.body()?).into_owned();
+        Ok(HttpResponse {
+            status: response.status,
+            headers: response.headers,
+            body,
+        })
+    }
+
+    fn try_response(&self) -> io::Result<StreamingResponse> {
+        let mut reader = BufReader::new(self.stream.try_clone()?);
         let mut line = String::new();
-        reader.read_line(&mut line).unwrap();
+        reader.read_line(&mut line)?;
         // The status line is `HTTP/1.1 <status> <reason>`.
         let status = line
             .split(' ')
             .nth(1)
-            .unwrap_or_else(|| panic!("no answer: {line:?}"))
-            .parse()
-            .unwrap();
+            .and_then(|code| code.parse().ok())
+            .ok_or_else(|| io::Error::other(format!("no answer: {line:?}")))?;
 
         let mut headers = BTreeMap::new();
         loop {
             let mut line = String::new();
-            reader.read_line(&mut line).unwrap();
+            reader.read_line(&mut line)?;
             let Some((name, value)) = line.trim_end().split_once(':') else {
                 break;
             };
             let name = name.to_ascii_lowercase();
-            headers.insert(name, value.trim().to_owned());
+            let earlier = headers.remove(&name).map(|values: String| values + "\n");
+            headers.insert(name, earlier.unwrap_or_default() + value.trim());
         }
 
         let length = headers
             .get("content-length")
             .map(|length| length.parse().unwrap());
-        StreamingResponse {
+        Ok(StreamingResponse {
             status,
             chunked: headers.contains_key("transfer-encoding"),
             // The response to a HEAD request announces a length, but has no body.
@@ -149,7 +172,7 @@ impl PendingRequest {
             headers,
             reader,
             partial_line: Vec::new(),
-        }
+        })
     }
 }
 
@@ -167,23 +190,23 @@ pub struct StreamingResponse {
 
 impl StreamingResponse {
     /// Reads the next chunk, or the whole body if it is not chunked. Returns no bytes at the end of the body.
-    fn chunk(&mut self) -> Vec<u8> {
+    fn chunk(&mut self) -> io::Result<Vec<u8>> {
         if !self.chunked {
             let mut body = vec![0; self.length.take().unwrap_or_default()];
-            self.reader.read_exact(&mut body).unwrap();
-            return body;
+            self.reader.read_exact(&mut body)?;
+            return Ok(body);
         }
 
         // A chunk is a line with its length in hex, the data, and a line end.
         let mut line = String::new();
-        self.reader.read_line(&mut line).unwrap();
+        self.reader.read_line(&mut line)?;
         let length = usize::from_str_radix(line.trim_end(), 16)
-            .unwrap_or_else(|_| panic!("not a chunk length: {line:?}"));
+            .map_err(|_| io::Error::other(format!("not a chunk length: {line:?}")))?;
         let mut chunk = vec![0; length];
-        self.reader.read_exact(&mut chunk).unwrap();
+        self.reader.read_exact(&mut chunk)?;
         let mut line_end = String::new();
-        self.reader.read_line(&mut line_end).unwrap();
-        chunk
+        self.reader.read_line(&mut line_end)?;
+        Ok(chunk)
     }
 
     /// Reads the next line of the body. Returns `None` at the end of the body.
@@ -194,7 +217,7 @@ impl StreamingResponse {
                 let line = String::from_utf8(line).unwrap();
                 return Some(line.trim_end().to_owned());
             }
-            let chunk = self.chunk();
+            let chunk = self.chunk().unwrap();
             if chunk.is_empty() {
                 assert!(self.partial_line.is_empty(), "ends within a line");
                 return None;
@@ -205,15 +228,20 @@ impl StreamingResponse {
 
     /// Reads the whole body, and returns it with the headers.
     pub fn read_headers_and_body(mut self) -> (BTreeMap<String, String>, Vec<u8>) {
+        let body = self.body().unwrap();
+        (self.headers, body)
+    }
+
+    fn body(&mut self) -> io::Result<Vec<u8>> {
         let mut body = Vec::new();
         loop {
-            let chunk = self.chunk();
+            let chunk = self.chunk()?;
             if chunk.is_empty() {
                 break;
             }
             body.extend(chunk);
         }
-        (self.headers, body)
+        Ok(body)
     }
 
     /// Reads the whole body as text.
@@ -228,7 +256,7 @@ impl StreamingResponse {
     }
 }
 
-/// A complete response. Header names are in lower case.
+/// A complete response. Header names are in lower case, and a repeated header has one line for each value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpResponse {
     pub status: u16,
