@@ -1,19 +1,19 @@
-# For machines with a container engine; `make images` needs none.
+# The images of the server and of the operator. `make deploy` builds and installs both.
 #   docker build --target cairn -t cairn.test/cairn:0.2.3 .
 #   docker build --target cairn-operator -t cairn.test/cairn-operator:0.2.3 .
 FROM docker.io/library/rust:1.95-bookworm AS build
-RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends g++ libclang-dev && rm -rf /var/lib/apt/lists/*
-WORKDIR /src
-COPY . .
-# The cache holds RocksDB, the longest part of the build.
-RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/target \
-    CARGO_TARGET_DIR=/target cargo build --locked --release -p cairn -p operator --bins && \
-    mkdir /out && strip -o /out/cairn /target/release/cairn && strip -o /out/cairn-operator /target/release/cairn-operator
+RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends g++ libclang-dev make rsync && rm -rf /var/lib/apt/lists/*
+COPY . /src
+# cargo compares the times of files, so it would miss a change from an older clone. rsync renews the time of each file that differs.
+RUN --mount=type=cache,id=cairn,target=/cache,sharing=locked \
+    rsync --recursive --links --perms --checksum --delete /src /cache && \
+    export CARGO_HOME=/cache/cargo XDG_CACHE_HOME="/cache/$(uname -m)" && make -C /cache/src release && \
+    cd "$XDG_CACHE_HOME/cairn/release" && install -D -t /out cairn cairn-operator kubectl-cairn
 
 FROM docker.io/library/golang:1.26-bookworm AS tools
-WORKDIR /src/e2e
-COPY e2e .
-RUN CGO_ENABLED=0 go build -trimpath -o /out/ go.etcd.io/etcd/etcdctl/v3 go.etcd.io/etcd/etcdutl/v3
+WORKDIR /src
+COPY e2e/go.mod e2e/go.sum ./
+RUN CGO_ENABLED=0 go build -trimpath -gcflags=all=-dwarf=false -ldflags='-s -w' -o /out/ go.etcd.io/etcd/etcdctl/v3 go.etcd.io/etcd/etcdutl/v3
 
 FROM docker.io/library/debian:bookworm-slim AS base
 RUN echo "nonroot:x:65532:65532:nonroot:/home/nonroot:/sbin/nologin" >> /etc/passwd && echo "nonroot:x:65532:" >> /etc/group

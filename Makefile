@@ -20,16 +20,15 @@ CROSS_SUFFIX := -$(RELEASE_ARCH)
 endif
 
 # RocksDB takes most of a first build. It is compiled once, for all profiles, and again when its version changes.
-ROCKSDB := $(CACHE)/rocksdb-$(shell sed -n '/^name = "librocksdb-sys"/{n;s/.*"\(.*\)"/\1/p}' Cargo.lock)$(CROSS_SUFFIX)
+ROCKSDB := $(CACHE)/rocksdb-$(shell sed -n '/^name = "librocksdb-sys"/{n;s/.*"\(.*\)"/\1/p;}' Cargo.lock)$(CROSS_SUFFIX)
 export ROCKSDB_LIB_DIR := $(ROCKSDB)
 export ROCKSDB_STATIC := 1
 
 # Pinned, built from the package registry once for each machine.
 CARGO_DENY := $(CACHE)/tools/cargo-deny-0.20.2/bin/cargo-deny
-CARGO_SBOM := $(CACHE)/tools/cargo-sbom-0.10.0/bin/cargo-sbom
 
 # A unit of RocksDB, or a large crate, takes 2 GB to compile. Many machines have more cores than that allows.
-export CARGO_BUILD_JOBS ?= $(shell awk -v cores=$$(nproc) '/^MemTotal/ { n = int($$2 / 1900000); print (n < 1 ? 1 : n < cores ? n : cores) }' /proc/meminfo)
+export CARGO_BUILD_JOBS ?= $(shell [ ! -e /proc/meminfo ] || awk -v cores=$$(nproc) '/^MemTotal/ { n = int($$2 / 1900000); print (n < 1 ? 1 : n < cores ? n : cores) }' /proc/meminfo)
 
 # What tests, lints and the demo are built with: the same packages and features each time, or cargo compiles dependencies again.
 export CARGO_FLAGS := --locked --workspace --all-features
@@ -56,15 +55,16 @@ fmt: ## Format every crate and Go package.
 needs_of = $(if $(filter $(1),$(MAKECMDGOALS)),$(2))
 NEEDS = $(CROSS_NEEDS) $(call needs_of,advisories,rust disk=5) \
 	$(call needs_of,run server release release-server rocksdb fuzz,server) \
-	$(call needs_of,build check sim clippy,workspace) \
+	$(call needs_of,check,rust disk=10 memory=4) \
+	$(call needs_of,build sim clippy,workspace) \
 	$(call needs_of,lint,workspace go) \
 	$(call needs_of,lint formats test deps,go command=shellcheck) \
 	$(call needs_of,tools lint-pins,go) \
 	$(call needs_of,tools,$(if $(filter gate languages applications clients/%,$(TOOLS)),tests) $(if $(filter languages %/java,$(TOOLS)),java)) \
-	$(call needs_of,tools,$(if $(filter debian13,$(TOOLS)),root command=debootstrap) $(if $(filter cairn-%,$(TOOLS)),server history)) \
+	$(call needs_of,tools,$(if $(filter debian%,$(TOOLS)),root command=debootstrap) $(if $(filter cairn-%,$(TOOLS)),server history)) \
 	$(call needs_of,dist,$(foreach other,$(filter-out $(NATIVE),$(ARCHITECTURES)),cross=$(CPU_$(other)))) \
 	$(call needs_of,images dist,workspace go images) \
-	$(call needs_of,dist,command=dpkg-shlibdeps:dpkg-dev command=ssh-keygen:openssh-client) \
+	$(call needs_of,dist,bookworm command=dpkg-shlibdeps:dpkg-dev command=ssh-keygen:openssh-client) \
 	$(call needs_of,bench bench-foreign bench-client scale pictures,workspace go command=strace) \
 	$(call needs_of,pictures,command=gnuplot:gnuplot-nox) \
 	$(call needs_of,screenshots,workspace go browser) \
@@ -158,13 +158,23 @@ server: needs ## Build only the server, for a first look, as target/cairn (no ro
 run: server ## Build the server, and start it on port 2379 with its data in default.etcd (no root, no Go).
 	exec target/cairn
 
-# These mount a file system, which needs root, or simulate for minutes. The gate runs them.
-NOT_IN_CHECK := --skip powerfs::tests --skip invariants_hold_under_random_faults
+# These link RocksDB, or take minutes to compile or to run. The gate tests them.
+NOT_IN_CHECK := archiver cairn cli datadir e2e engine follower fuzz node operator sim standby
 .PHONY: check
-check: clippy ## Check formats, wording and lints, and run the unit tests (no root, no Go).
+check: needs ## Check formats and wording, and test the crates that need no RocksDB (no root, no Go).
 	cargo fmt --all --check
 	.ci/words
-	PROPTEST_RNG_SEED=1 cargo test $(CARGO_FLAGS) --lib --quiet -- $(NOT_IN_CHECK)
+	PROPTEST_RNG_SEED=1 cargo test $(CARGO_FLAGS) $(NOT_IN_CHECK:%=--exclude %) --profile quick --tests --quiet
+
+# Of `make deploy`; REGISTRY is also of `make dist`. Only the command line sets them: many shells have such variables for other tools.
+CONTEXT :=
+ENGINE :=
+NAMESPACE :=
+REGISTRY :=
+YES :=
+.PHONY: deploy
+deploy: ## Build both images with Docker or Podman, and install the operator and a cluster into kind, minikube or k3d, or through a REGISTRY.
+	@.ci/deploy
 
 .PHONY: images
 images: build release ## Make the OCI archives of server, operator and test tools; no container engine is needed.
@@ -177,7 +187,7 @@ DIST := $(CACHE)/dist
 ARCHITECTURES := amd64 arm64
 .PHONY: dist
 dist: needs ## Write a signed release for ARCHITECTURES='amd64 arm64' to DIST: packages, images, charts, SBOMs and checksums.
-	@MAKE='$(MAKE)' RELEASE=$(RELEASE) TOOLS=$(PROGRAMS) CARGO_SBOM=$(CARGO_SBOM) .ci/dist $(DIST) $(ARCHITECTURES)
+	@MAKE='$(MAKE)' RELEASE=$(RELEASE) TOOLS=$(PROGRAMS) .ci/dist $(DIST) $(ARCHITECTURES)
 
 .PHONY: k8s-up
 k8s-up: build ## Start a Kubernetes of NODES=1 or 3 on STORE=cairn or etcd, in namespaces of its own (needs root).
@@ -232,7 +242,7 @@ e2e: build tools ## Run the end-to-end tests whose names contain ONLY, as in: ma
 	cargo test $(CARGO_FLAGS) --test e2e_tests -- $(ONLY)
 
 # As in: make bench BENCH='--quick --only put-1,list-1000'
-BENCH := --keep e2e/bench/results/$(shell uname -m)-$(shell nproc)-cores.txt
+BENCH = --keep e2e/bench/results/$(shell uname -m)-$(shell nproc)-cores.txt
 # The client must not be what is measured.
 .PHONY: bench-client
 bench-client: rocksdb
@@ -266,7 +276,7 @@ screenshots: build ## Take a picture of each page of the console, and update the
 	cp $(CACHE)/screenshots/space-light.png docs/pictures/console.png
 
 # As in: make scale SCALE=--quick
-SCALE := --keep e2e/bench/results/$(shell uname -m)-$(shell nproc)-cores-scale.txt
+SCALE = --keep e2e/bench/results/$(shell uname -m)-$(shell nproc)-cores-scale.txt
 .PHONY: scale
 scale: export CAIRN_PROGRAMS = $(RELEASE)
 scale: release-server bench-client ## Measure how Cairn grows up to 10 million keys and 20 GB: start, CPU per request, compaction, a member that catches up; many watches and leases (25 minutes, 30 GB).
@@ -341,6 +351,6 @@ fuzz: rocksdb ## Fuzz each parser for a minute, or one as in TARGET=apply SECOND
 	done
 
 # The folder of a tool is named after it and its version.
-$(CARGO_DENY) $(CARGO_SBOM): ROOT = $(abspath $@/../..)
-$(CARGO_DENY) $(CARGO_SBOM):
+$(CARGO_DENY): ROOT = $(abspath $@/../..)
+$(CARGO_DENY):
 	CARGO_TARGET_DIR=$(CACHE)/tools/target cargo install --locked --quiet --debug --root $(ROOT) $(@F)@$(lastword $(subst -, ,$(ROOT)))

@@ -19,7 +19,7 @@ replicas: 1
 # The same under its usual name; it takes precedence.
 replicaCount: null
 
-# The operator's image. Nothing is published yet: load your own into the nodes, or push it and name the registry here.
+# The operator's image. Without a registry here or in global.imageRegistry, it must be loaded into the nodes.
 image:
   registry: ""
   repository: cairn-operator

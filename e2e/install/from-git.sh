@@ -7,7 +7,7 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cd "$work"
 
-env -u ROCKSDB_LIB_DIR -u ROCKSDB_STATIC cargo install --locked --git "file://$checkout" --root . "$@" cairn
+cargo install --locked --git "file://$checkout" --root . "$@" cairn
 [ "$(ls bin)" = cairn ]
 
 # In namespaces of its own, the port is free, and the server ends with the shell.

@@ -5,10 +5,11 @@ use std::{fs, path::Path};
 use crate::root;
 
 /// The documentation pages whose commands and cluster manifests are checked by the chart tests.
-pub const PAGES: [&str; 28] = [
+pub const PAGES: [&str; 29] = [
     "README.md",
     "SECURITY.md",
     "docs/reference/security.md",
+    "docs/start/quickstart.md",
     "docs/start/kubernetes.md",
     "docs/start/server.md",
     "docs/server/backups.md",

@@ -11,6 +11,7 @@ mod migration;
 mod nodes;
 mod plugin;
 mod quorum;
+mod release;
 mod settings;
 mod standby;
 mod story;
@@ -49,7 +50,7 @@ const CRD: &str = "etcdclusters.cairn.dev";
 /// The CRD's annotation with its schema generation.
 const SCHEMA_ANNOTATION: &str = "cairn.dev/schema";
 
-/// A running Kubernetes with three nodes, on which the steps of one test act.
+/// A running Kubernetes, on which the steps of one test act.
 struct Fixture {
     k8s: Kubernetes,
     /// The versions of the client Secrets that were copied into the tools pod, by cluster.
@@ -60,8 +61,12 @@ struct Fixture {
 
 impl Fixture {
     fn start() -> Self {
+        Self::start_with_nodes(3)
+    }
+
+    fn start_with_nodes(nodes: usize) -> Self {
         Self {
-            k8s: Kubernetes::start(3, Store::from_env().unwrap()).unwrap(),
+            k8s: Kubernetes::start(nodes, Store::from_env().unwrap()).unwrap(),
             copied_secret_versions: RefCell::default(),
             work_dir: typed::create_work_dir(),
         }
@@ -103,9 +108,6 @@ impl Fixture {
             .unwrap();
         k8s.load_image(&k8s::operator_image(operator).unwrap().with_tag(version))
             .unwrap();
-        let tools_image = k8s
-            .load_image(&k8s::tools_image(&tool("etcdctl")).unwrap())
-            .unwrap();
 
         let flags: String = helm_flags.iter().map(|flag| format!(" '{flag}'")).collect();
         let replacements: [(&str, &str); 3] = [
@@ -122,8 +124,16 @@ impl Fixture {
             &replacements,
         );
 
-        // Create the user's namespace, and in it the pod from which the tests run etcdctl.
         k8s.kubectl_ok(&["create", "namespace", NS]).unwrap();
+        self.create_tools_pod(extra_pod_spec);
+    }
+
+    /// Restricts the user's namespace, and creates in it the pod from which the tests run etcdctl.
+    fn create_tools_pod(&self, extra_pod_spec: &str) {
+        let k8s = &self.k8s;
+        let tools_image = k8s
+            .load_image(&k8s::tools_image(&tool("etcdctl")).unwrap())
+            .unwrap();
         let enforce = "pod-security.kubernetes.io/enforce=restricted";
         k8s.kubectl_ok(&["label", "namespace", NS, enforce])
             .unwrap();

@@ -1,5 +1,7 @@
 //! The scripts in `.ci` that can harm a machine, or claim a proof that does not exist.
 
+mod deploy;
+
 use std::{env, fs, os::unix::fs::PermissionsExt, process::Command};
 
 use e2e::{
@@ -113,6 +115,23 @@ fn shard_is_stale_after_a_change_of_what_it_covers() {
 }
 
 #[test]
+fn new_version_alone_leaves_shards_fresh() {
+    let checkout = Checkout::with_shards("shard chart a true; shard release Cargo.toml true");
+    assert_success(checkout.run(
+        r#"echo 'version = "0.1.0"' | tee Cargo.toml a/Chart.yaml
+           git add . && git commit -qm versions && .ci/full full"#,
+    ));
+    for (change, stale) in [
+        ("sed -i s/0.1.0/0.1.1/ Cargo.toml a/Chart.yaml", &[][..]),
+        ("echo '[profile.release]' >> Cargo.toml", &["release"]),
+        ("echo more >> a/Chart.yaml", &["chart", "release"]),
+    ] {
+        assert_success(checkout.run(change));
+        assert_eq!(checkout.stale(), stale, "{change}");
+    }
+}
+
+#[test]
 fn shard_that_fails_or_runs_no_test_stays_stale() {
     let checkout =
         Checkout::with_shards("shard empty a marked; shard failing a false; shard good a true");
@@ -157,4 +176,29 @@ fn programs_need_no_cpp_library_and_no_new_glibc() {
         let is_excused = |line: &str| line.contains("needs glibc") && !system.contains("bookworm");
         assert!(outcome.errors.lines().all(is_excused), "{outcome:?}");
     }
+}
+
+#[test]
+fn krew_manifest_describes_each_archive() {
+    let checkout = Checkout::new();
+    let manifest = ".ci/krew manifest out";
+    assert_ne!(checkout.run(&format!("REPOSITORY=x {manifest}")).code, 0);
+
+    let output = assert_success(checkout.run(&format!(
+        r#"echo 'version = "1.2.3"' > Cargo.toml && touch LICENSE a/kubectl-cairn.exe a/kubectl-cairn
+           .ci/krew pack out windows-amd64 a/kubectl-cairn.exe
+           .ci/krew pack out darwin-arm64 a/kubectl-cairn
+           REPOSITORY=https://example.org/cairn {manifest}"#
+    )));
+    let manifest: serde_json::Value = serde_saphyr::from_str(&output).unwrap();
+    let archive = "kubectl-cairn-1.2.3-windows-amd64.tar.gz";
+    let sum = assert_success(checkout.run(&format!("sha256sum out/{archive}")));
+    let expected = serde_json::json!({
+        "selector": {"matchLabels": {"os": "windows", "arch": "amd64"}},
+        "uri": format!("https://example.org/cairn/releases/download/v1.2.3/{archive}"),
+        "sha256": sum[..64],
+        "bin": "kubectl-cairn.exe",
+    });
+    assert_eq!(manifest["spec"]["platforms"][0]["bin"], "kubectl-cairn");
+    assert_eq!(manifest["spec"]["platforms"][1], expected);
 }

@@ -467,7 +467,7 @@ impl Fixture {
         }
     }
 
-    fn delete_leader_pod_under_load(&self) {
+    pub(super) fn delete_leader_pod_under_load(&self) {
         self.disrupt_leader("the leader's pod is deleted", |leader, _| {
             let pod = format!("{leader}-0");
             let old_uid = uid(&self.pods("db")[&pod]);
@@ -512,7 +512,7 @@ impl Fixture {
     }
 
     /// A requested defragmentation reclaims the space of deleted keys, without a restart.
-    fn defragment_under_load(&self) {
+    pub(super) fn defragment_under_load(&self) {
         let before = self.pods("db");
         // Leave 8 MB of unused space in the database: write eight values of 1 MB, delete them, and compact.
         let flags = self.prepare_etcdctl_flags("db").join(" ");
