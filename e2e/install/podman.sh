@@ -28,7 +28,8 @@ stand_in debian ''
 stand_in rust "$(rustc --print sysroot)"
 stand_in golang "$(go -C e2e env GOROOT)"
 
-for image in build cairn cairn-operator; do "$self" build --target $image --tag prepared-$image .; done
+# The tag keeps a stage from the pruning below.
+for image in build tools cairn cairn-operator; do "$self" build --target $image --tag prepared-$image .; done
 
 container=$("$self" create prepared-build true)
 trap '"$self" rm "$container" > /dev/null' EXIT
