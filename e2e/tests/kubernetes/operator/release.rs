@@ -12,8 +12,8 @@ use super::{Fixture, NS, TIMEOUT, cluster_yaml, text};
 const REGISTRY: &str = "localhost:5000";
 
 impl Fixture {
-    /// Starts a Kubernetes of one node, with a registry in its network.
-    fn start_with_registry() -> (Self, Process) {
+    /// Starts a Kubernetes of one node, with a registry.
+    fn start_with_registry() -> (Self, [Process; 2]) {
         let fixture = Self::start_with_nodes(1);
         let folder = fixture.work_dir.path();
         let settings = json!({
@@ -24,11 +24,23 @@ impl Fixture {
         let file = folder.join("registry.yaml");
         fs::write(&file, settings.to_string()).unwrap();
 
-        let command = fixture.k8s.command(tool("registry"));
-        let arguments = ["serve", file.to_str().unwrap()];
-        let mut registry = Process::spawn(command, &folder.join("registry.log"), &arguments, &[]);
-        registry.wait_for("listening on");
-        (fixture, registry)
+        // The user and the node each have a localhost, so two servers share the files.
+        let kubelet = fixture
+            .k8s
+            .exec(&["sh", "-c", "grep -lsx kubelet /proc/*/comm"])
+            .unwrap();
+        let kubelet_pid = kubelet.stdout.split('/').nth(2).unwrap();
+        let servers = ["1", kubelet_pid].map(|pid| {
+            let mut command = fixture.k8s.command("nsenter");
+            command
+                .arg(format!("--net=/proc/{pid}/ns/net"))
+                .arg(tool("registry"));
+            let log = folder.join(format!("registry-{pid}.log"));
+            let mut server = Process::spawn(command, &log, &["serve", file.to_str().unwrap()], &[]);
+            server.wait_for("listening on");
+            server
+        });
+        (fixture, servers)
     }
 
     /// Runs a script in the checkout, in which `$podman` has the prepared images.
