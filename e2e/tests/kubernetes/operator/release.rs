@@ -132,7 +132,8 @@ fn deployed_cluster_backs_up_defragments_and_survives_its_leader() {
     );
     assert_refused(&fixture.deploy("y", "first"), "created in another way");
     fixture.run_doc_command("docs/start/quickstart.md", "delete etcd", namespace);
-    fixture.run_doc_command("docs/start/quickstart.md", "delete pvc", namespace);
+    fixture.run_doc_command("docs/start/quickstart.md", "pvc -l", namespace);
+    fixture.run_doc_command("docs/start/quickstart.md", "pvc db-backup", namespace);
     fixture.run_doc_command("docs/start/quickstart.md", "uninstall", &[]);
     assert_eq!(fixture.k8s.get(&["pvc", "-A"]).unwrap()["items"], json!([]));
 }
