@@ -17,6 +17,9 @@ case $call in
 *io/arch*) echo "${NODES:-amd64 amd64}" ;;
 *io/name}*) echo "$PROFILE" ;;
 *'get deployments'*) echo "$FOREIGN" ;;
+*'get pvc'*) echo "$LEFT" ;;
+*ignore-not-found*) echo "${AGAIN:+by make-deploy}" ;;
+*spec.backup*) echo '{"volume":{}}' ;;
 *'get clusters'*) echo mine ;;
 *'get pods'*) echo "${RUNNING:-1.2.3-b0123456789ab}" ;;
 *.Arch*) echo amd64 ;;
@@ -69,6 +72,7 @@ fn refusal_comes_before_the_build() {
         ("CLASSES=", "no default StorageClass"),
         ("NODES='amd64 arm64'", "amd64 arm64"),
         ("FOREIGN=operator", "installed in another way"),
+        ("LEFT=db-backup", "PVCs of an earlier cluster"),
         ("FAILS=Arch", "No container engine"),
         ("FAILS=can-i", "cluster-admin"),
         ("FAILS=dry-run", "helm refuses"),
@@ -90,6 +94,7 @@ fn failed_step_fails_the_run_and_ends_it() {
         ("FAILS=image-archive", "--wait"),
         ("FAILS=rollout", "--filename"),
         ("FAILS=condition=Ready", "BackupHealthy"),
+        ("AGAIN=1 FAILS=condition=BackupHealthy", "get pods"),
         ("RUNNING=1.2.2", "get etcdclusters.cairn.dev db"),
     ] {
         let (outcome, calls) = deploy(variables);
