@@ -33,14 +33,6 @@ fn folder_of(release: &str) -> PathBuf {
     root().join("e2e/released").join(release)
 }
 
-/// All releases but those that `e2e/released/missing` names.
-fn recorded_releases() -> Vec<previous::Release> {
-    let missing = pages::page("e2e/released/missing");
-    let mut releases = previous::all_releases();
-    releases.retain(|release| !missing.lines().any(|line| line == release.name()));
-    releases
-}
-
 fn read_recorded(release: &str, file: &str) -> String {
     let text = fs::read_to_string(folder_of(release).join(file));
     text.unwrap_or_else(|error| panic!("{file}: {error}. Run `make record COMMIT={release}`"))
@@ -110,6 +102,8 @@ fn offered_flags() -> BTreeSet<String> {
             let names = line
                 .split_whitespace()
                 .take_while(|word| word.starts_with('-'));
+            // A flag with an optional value is also offered without one.
+            let names = names.flat_map(|name| [name, name.trim_end_matches("[=<BOOL>]")]);
             flags.extend(names.map(|name| format!("{command} {}", name.trim_end_matches(','))));
         }
     }
@@ -134,7 +128,7 @@ fn offered_metrics(expected: &[&str]) -> BTreeSet<String> {
 #[test]
 fn flags_and_metrics_of_each_release_are_offered() {
     let flags = offered_flags();
-    for release in recorded_releases() {
+    for release in previous::all_releases() {
         let [old_flags, old_metrics] =
             ["flags.txt", "server-metrics.txt"].map(|file| read_recorded(release.name(), file));
         let metrics = offered_metrics(&Vec::from_iter(old_metrics.lines()));
@@ -151,7 +145,7 @@ fn flags_and_metrics_of_each_release_are_offered() {
 
 #[test]
 fn data_of_each_release_opens_whole() {
-    for release in recorded_releases() {
+    for release in previous::all_releases() {
         let members = read_recorded(release.name(), "members.json");
         let members: Vec<Value> = serde_json::from_str(&members).unwrap();
         assert!(!members.is_empty(), "{release:?}");
