@@ -160,11 +160,12 @@ run: server ## Build the server, and start it on port 2379 with its data in defa
 
 # These link RocksDB, or take minutes to compile or to run. The gate tests them.
 NOT_IN_CHECK := archiver cairn cli datadir e2e engine follower fuzz node operator sim standby
+SLOW_TESTS := generated_states any_state
 .PHONY: check
 check: needs ## Check formats and wording, and test the crates that need no RocksDB (no root, no Go).
 	cargo fmt --all --check
 	.ci/words
-	PROPTEST_RNG_SEED=1 cargo test $(CARGO_FLAGS) $(NOT_IN_CHECK:%=--exclude %) --profile quick --tests --quiet
+	PROPTEST_RNG_SEED=1 cargo test $(CARGO_FLAGS) $(NOT_IN_CHECK:%=--exclude %) --profile quick --tests --quiet -- $(SLOW_TESTS:%=--skip %)
 
 # Of `make deploy`; REGISTRY is also of `make dist`. Only the command line sets them: many shells have such variables for other tools.
 CONTEXT :=
