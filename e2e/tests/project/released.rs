@@ -127,11 +127,16 @@ fn offered_metrics(expected: &[&str]) -> BTreeSet<String> {
 
 #[test]
 fn flags_and_metrics_of_each_release_are_offered() {
+    let releases = previous::all_releases();
+    let read_metrics =
+        |release: &previous::Release| read_recorded(release.name(), "server-metrics.txt");
+    let old_metrics: Vec<String> = releases.iter().map(read_metrics).collect();
+    let expected: BTreeSet<&str> = old_metrics.iter().flat_map(|text| text.lines()).collect();
+    let metrics = offered_metrics(&Vec::from_iter(expected));
     let flags = offered_flags();
-    for release in previous::all_releases() {
-        let [old_flags, old_metrics] =
-            ["flags.txt", "server-metrics.txt"].map(|file| read_recorded(release.name(), file));
-        let metrics = offered_metrics(&Vec::from_iter(old_metrics.lines()));
+
+    for (release, old_metrics) in releases.iter().zip(old_metrics) {
+        let old_flags = read_recorded(release.name(), "flags.txt");
         for (recorded, offered) in [(old_flags, &flags), (old_metrics, &metrics)] {
             assert!(recorded.lines().count() > 50, "{release:?}: {recorded}");
             let gone: Vec<&str> = recorded
