@@ -1,10 +1,10 @@
 //! Accessors for an `EtcdCluster` that several commands share.
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context as _, Result, anyhow};
 use crds::{
     EtcdCluster,
     migration::MigrationStatus,
-    status::{AuthorityStatus, MemberStatus, Role, TlsStatus},
+    status::{AuthorityStatus, MemberPhase, MemberStatus, Role, TlsStatus},
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::ResourceExt;
@@ -16,6 +16,8 @@ pub trait ClusterExt {
     fn members(&self) -> &[MemberStatus];
     /// The member with this name or pod name. The error lists the members.
     fn find_member(&self, name: &str) -> Result<&MemberStatus>;
+    /// The member to run a command on: a ready one, then one that responds, and among those one with this role.
+    fn best_member(&self, role: Role) -> Result<&MemberStatus>;
     fn conditions(&self) -> &[Condition];
     /// The condition of this type, if it is `True`.
     fn true_condition(&self, name: &str) -> Option<&Condition>;
@@ -48,6 +50,19 @@ impl ClusterExt for EtcdCluster {
                 join_or_none(members.iter().map(|member| &member.name))
             )
         })
+    }
+
+    fn best_member(&self, role: Role) -> Result<&MemberStatus> {
+        self.members()
+            .iter()
+            .filter(|member| member.phase != MemberPhase::Stopped)
+            .max_by_key(|member| {
+                // The status has a database size only for a member that responded to the operator.
+                let responds = member.db_size.is_some();
+                let is_ready = member.phase == MemberPhase::Ready;
+                (is_ready, responds, member.role == role)
+            })
+            .context("no member of the cluster is running")
     }
 
     fn conditions(&self) -> &[Condition] {

@@ -92,25 +92,14 @@ fn is_etcdctl_on_path() -> bool {
     env::split_paths(&path).any(|folder| folder.join(&file).is_file())
 }
 
-/// The member with this name. Without a name it prefers a ready member, then one that responds, and among those the
-/// leader, which some commands need.
+/// The member with this name. Without a name it prefers the leader, which some commands need.
 fn choose_member<'a>(cluster: &'a EtcdCluster, name: Option<&str>) -> Result<&'a MemberStatus> {
     if let Some(name) = name {
         let member = cluster.find_member(name)?;
         ensure!(member.phase != MemberPhase::Stopped, "{name} is stopped");
         return Ok(member);
     }
-    cluster
-        .members()
-        .iter()
-        .filter(|member| member.phase != MemberPhase::Stopped)
-        .max_by_key(|member| {
-            // The status has a database size only for a member that responded to the operator.
-            let responds = member.db_size.is_some();
-            let is_ready = member.phase == MemberPhase::Ready;
-            (is_ready, responds, member.role == Role::Leader)
-        })
-        .context("no member of the cluster is running")
+    cluster.best_member(Role::Leader)
 }
 
 async fn run_locally(

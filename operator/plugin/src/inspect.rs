@@ -8,10 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use crds::{
-    EtcdCluster,
-    status::{MemberPhase, Role},
-};
+use crds::{EtcdCluster, status::Role};
 use k8s_openapi::api::core::v1::Pod;
 use kube::{ResourceExt, api::ListParams};
 use planner::{
@@ -94,10 +91,7 @@ async fn find_archiver(session: &Session, cluster: &EtcdCluster) -> Result<Optio
     let pods = session.api::<Pod>().list(&selector).await;
     let pods = pods.map_err(|error| api_error("list the pods of the cluster", error))?;
 
-    let mut pods = pods
-        .into_iter()
-        .filter(|pod| pod.metadata.deletion_timestamp.is_none());
-    Ok(pods.next().and_then(|pod| {
+    Ok(pods.into_iter().find(can_exec).and_then(|pod| {
         let containers = &pod.spec.as_ref()?.containers;
         let arguments = containers
             .iter()
@@ -108,19 +102,19 @@ async fn find_archiver(session: &Session, cluster: &EtcdCluster) -> Result<Optio
     }))
 }
 
+/// A pod keeps the phase `Running` while its container waits for a restart.
+fn can_exec(pod: &Pod) -> bool {
+    let running = || {
+        let mut containers = pod.status.as_ref()?.container_statuses.iter().flatten();
+        let container = containers.find(|container| container.name == "cairn")?;
+        container.state.as_ref()?.running.as_ref()
+    };
+    pod.metadata.deletion_timestamp.is_none() && running().is_some()
+}
+
 /// A ready follower if there is one, because the leader has the most to lose.
 fn in_member(cluster: &EtcdCluster) -> Result<Place> {
-    let running = cluster
-        .members()
-        .iter()
-        .filter(|member| member.phase != MemberPhase::Stopped);
-    let member = running.max_by_key(|member| {
-        (
-            member.phase == MemberPhase::Ready,
-            member.role == Role::Voter,
-        )
-    });
-    let member = member.context("no member of the cluster is running")?;
+    let member = cluster.best_member(Role::Voter)?;
     Ok(Place {
         pod: member.pod_name.clone(),
         client_flags: client_flags_in_pod(cluster, member),
@@ -215,10 +209,13 @@ fn split_link(line: &str) -> Option<(u16, &str)> {
 
 #[cfg(test)]
 mod tests {
+    use crds::status::MemberPhase;
+    use serde_json::json;
+
     use super::*;
     use crate::{
         cli::Command,
-        fixtures::{cluster, parse},
+        fixtures::{cluster, parse, status_mut},
     };
 
     fn words(line: &str) -> Vec<String> {
@@ -249,6 +246,33 @@ mod tests {
         let member = in_member(&cluster()).unwrap();
         assert_ne!(member.pod, "db-0-0", "the leader");
         assert!(member.arguments("du", &words("--archive")).is_err());
+    }
+
+    #[test]
+    fn member_that_responds_is_chosen_when_none_is_ready() {
+        for responding in ["db-0-0", "db-1-0", "db-2-0"] {
+            let mut cluster = cluster();
+            for member in &mut status_mut(&mut cluster).members {
+                member.phase = MemberPhase::Unhealthy;
+                if member.pod_name != responding {
+                    member.db_size = None;
+                }
+            }
+            assert_eq!(in_member(&cluster).unwrap().pod, responding);
+        }
+    }
+
+    #[test]
+    fn archiver_in_crash_loop_is_skipped() {
+        for (state, expected) in [("running", true), ("waiting", false), ("terminated", false)] {
+            let containers = json!([
+                { "name": "sidecar", "state": { "running": {} } },
+                { "name": "cairn", "state": { state: {} } },
+            ]);
+            let pod = json!({ "status": { "phase": "Running", "containerStatuses": containers } });
+            let pod = serde_json::from_value(pod).unwrap();
+            assert_eq!(can_exec(&pod), expected, "{state}");
+        }
     }
 
     #[test]
