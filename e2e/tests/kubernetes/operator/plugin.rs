@@ -398,8 +398,14 @@ impl Fixture {
         self.wait_status("db", "the lost quorum", TIMEOUT, |status| {
             status["phase"] == "QuorumLost"
         });
-        let explained = self.run_plugin("explain db");
-        assert_contains(&explained, &["Stalled=True (QuorumLost", "What to do: "]);
+        // While the operator annotates the two new pods, it reports that step instead.
+        let explained = self
+            .k8s
+            .wait_for("explain to show QuorumLost", TIMEOUT, || {
+                let text = self.run_plugin("explain db");
+                Ok(text.contains("Stalled=True (QuorumLost").then_some(text))
+            });
+        assert_contains(&explained.unwrap(), &["What to do: "]);
 
         // Neither a dry run nor an unconfirmed recovery changes anything.
         let before = self.state_that_plugin_can_change();
