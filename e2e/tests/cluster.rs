@@ -4,6 +4,7 @@ pub(crate) mod catch_up;
 pub(crate) mod corruption;
 pub(crate) mod discovery;
 pub(crate) mod downgrade;
+pub(crate) mod explorer;
 pub(crate) mod force_new_cluster;
 pub(crate) mod lag;
 pub(crate) mod membership;
