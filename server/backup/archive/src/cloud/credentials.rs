@@ -9,6 +9,7 @@ use object_store::{CredentialProvider, aws::AwsCredential};
 use serde::Deserialize;
 use tokio::{process::Command, sync::Mutex};
 
+use super::{Variables, profile::Profile};
 use crate::error::{NoCredentials, reason_of};
 
 type Provider<T> = Arc<dyn CredentialProvider<Credential = T>>;
@@ -134,6 +135,33 @@ impl CredentialProvider for Program {
                 _ => self.run().await.map_err(failure)?,
             };
             Ok(Arc::clone(&cached.insert(current).0))
+        })
+    }
+}
+
+/// The key of a profile. Tools renew it in its file, so that is read for each request.
+pub(super) struct ProfileKey(pub Variables);
+
+impl Debug for ProfileKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ProfileKey")
+    }
+}
+
+impl CredentialProvider for ProfileKey {
+    type Credential = AwsCredential;
+
+    fn get_credential<'a, 'b>(&'a self) -> BoxFuture<'b, object_store::Result<Arc<AwsCredential>>>
+    where
+        'a: 'b,
+        Self: 'b,
+    {
+        Box::pin(async {
+            let profile = Profile::read(&self.0).map_err(failure)?;
+            profile
+                .and_then(|profile| profile.key())
+                .map(Arc::new)
+                .ok_or_else(|| failure("it has no key any more"))
         })
     }
 }

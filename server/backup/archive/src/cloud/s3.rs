@@ -6,7 +6,7 @@ use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Setting};
 
 use super::{
     AMBIENT_CREDENTIALS, Connection, Variables, connector,
-    credentials::{Named, Program},
+    credentials::{Named, ProfileKey, Program},
     is_enabled, normalize_endpoint, parse_endpoint,
     profile::Profile,
     read_variable, retry_config, unusable,
@@ -15,10 +15,11 @@ use crate::{checksum::Checksums, error::Error, http::Connector};
 
 /// The region for stores that have no regions.
 const DEFAULT_REGION: &str = "us-east-1";
+const IGNORE_ENDPOINTS: &str = "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS";
 /// The settings of a profile, each with the variable that overrides it.
 const PROFILE_SETTINGS: [(&str, &str); 4] = [
     ("region", "AWS_DEFAULT_REGION"),
-    ("endpoint_url", "AWS_ENDPOINT_URL"),
+    ("ignore_configured_endpoint_urls", IGNORE_ENDPOINTS),
     ("ca_bundle", "AWS_CA_BUNDLE"),
     ("s3.addressing_style", "AWS_S3_ADDRESSING_STYLE"),
 ];
@@ -29,13 +30,17 @@ pub(crate) fn connect(
     variables: &Variables,
     bucket_region: Option<&str>,
 ) -> Result<Connection, Error> {
-    let mut variables = variables.clone();
-    let identity = match from_variables(&variables)? {
-        Some(identity) => identity,
-        None => match Profile::read(&variables)? {
-            Some(profile) => from_profile(&profile, &mut variables),
-            None => from_platform(&variables)?,
-        },
+    let given = from_variables(variables)?;
+    let profile = match Profile::read(variables) {
+        // A leftover AWS_PROFILE must not stop backups whose credentials are in variables.
+        Err(_) if given.is_some() => None,
+        read => read?,
+    };
+    let variables = with_settings_of(profile.as_ref(), variables)?;
+    let identity = match (from_variables(&variables)?, profile) {
+        (Some(identity), _) => identity,
+        (None, Some(profile)) if profile.is_named => from_profile(&profile, &variables),
+        _ => from_platform(&variables)?,
     };
 
     let variable = |name: &str| read_variable(&variables, name);
@@ -50,7 +55,7 @@ pub(crate) fn connect(
             )));
         }
     };
-    let custom_endpoint = variable("AWS_ENDPOINT_URL_S3").or_else(|| variable("AWS_ENDPOINT_URL"));
+    let custom_endpoint = custom_endpoint(&variables);
     let endpoint = endpoint_url(
         custom_endpoint.as_deref(),
         region,
@@ -179,22 +184,44 @@ fn from_variables(variables: &Variables) -> Result<Option<Identity>, Error> {
     }))
 }
 
-/// The credentials of a profile. Its other settings are added to `variables`.
-fn from_profile(profile: &Profile, variables: &mut Variables) -> Identity {
+fn custom_endpoint(variables: &Variables) -> Option<String> {
+    read_variable(variables, "AWS_ENDPOINT_URL_S3")
+        .or_else(|| read_variable(variables, "AWS_ENDPOINT_URL"))
+}
+
+/// The variables, with a profile's settings for those that are unset. They count wherever the credentials come from.
+fn with_settings_of(profile: Option<&Profile>, variables: &Variables) -> Result<Variables, Error> {
+    let mut variables = variables.clone();
+    let Some(profile) = profile else {
+        return Ok(variables);
+    };
     for (setting, variable) in PROFILE_SETTINGS {
-        if read_variable(variables, variable).is_none() {
+        if read_variable(&variables, variable).is_none() {
             variables.extend(profile.get(setting).map(|value| (variable.into(), value)));
         }
     }
+    if custom_endpoint(&variables).is_none() && !is_enabled(&variables, IGNORE_ENDPOINTS)? {
+        variables.extend(
+            profile
+                .endpoint()?
+                .map(|url| ("AWS_ENDPOINT_URL".into(), url)),
+        );
+    }
+    Ok(variables)
+}
 
+/// The credentials of a profile.
+fn from_profile(profile: &Profile, variables: &Variables) -> Identity {
     let name = format!("the profile {}", profile.name);
     // A key or a program beside a role only serves to assume that role.
     let has_role = profile.get("role_arn").is_some();
-    let key = profile
-        .get("aws_access_key_id")
-        .zip(profile.get("aws_secret_access_key"));
-    if let Some((id, secret)) = key.filter(|_| !has_role) {
-        return Identity::of_key(&name, id, secret, profile.get("aws_session_token"));
+    if profile.key().is_some() && !has_role {
+        return Identity {
+            name,
+            builder: AmazonS3Builder::new()
+                .with_credentials(Arc::new(ProfileKey(variables.clone()))),
+            is_metadata_service: false,
+        };
     }
 
     let (name, program) = match profile.get("credential_process").filter(|_| !has_role) {
@@ -287,6 +314,38 @@ fn endpoint_url(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn profile_gives_the_endpoint_and_its_current_key() {
+        let home = tempfile::tempdir().unwrap();
+        let write = |text: &str| std::fs::write(home.path().join("config"), text).unwrap();
+        let variables = Variables::from([
+            ("HOME".to_owned(), home.path().display().to_string()),
+            ("AWS_CONFIG_FILE".to_owned(), "~/config".to_owned()),
+        ]);
+        let endpoint = |more: &str| {
+            write(&format!("[default]\nendpoint_url: http://all:1\n{more}"));
+            with_settings_of(Profile::read(&variables)?.as_ref(), &variables)
+                .map(|merged| custom_endpoint(&merged))
+        };
+        assert_eq!(endpoint("").unwrap().unwrap(), "http://all:1");
+        let services = "services = own\n[services own]\ns3 =\n  endpoint_url = http://s3:1\nsts =\n  endpoint_url = x";
+        assert_eq!(endpoint(services).unwrap().unwrap(), "http://s3:1");
+        assert!(endpoint("services = typo").is_err());
+        assert_eq!(
+            endpoint("ignore_configured_endpoint_urls = true").unwrap(),
+            None
+        );
+
+        let source = ProfileKey(variables);
+        for id in ["first", "renewed"] {
+            write(&format!(
+                "[default]\naws_access_key_id = {id}\naws_secret_access_key = s"
+            ));
+            let key = object_store::CredentialProvider::get_credential(&source).await;
+            assert_eq!(key.unwrap().key_id, id);
+        }
+    }
 
     #[test]
     fn endpoints_are_normalized_for_signing() {
