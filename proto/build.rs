@@ -27,6 +27,7 @@ const CAIRN_FILES: &[&str] = &[
 const JSON_MESSAGES: &[&str] = &[
     ".cairnpb.FirstMember",
     ".cairnpb.Fork",
+    ".cairnpb.History",
     ".cairnpb.SiteStatus",
 ];
 const JSON_ATTRIBUTES: &str =

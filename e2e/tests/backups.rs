@@ -13,6 +13,7 @@ mod inspect;
 mod keys;
 mod newest;
 mod proof;
+mod sites;
 mod stores;
 
 use std::{

@@ -243,7 +243,7 @@ groups:
           severity: warning
         annotations:
           summary: A feed of standby member {{ $labels.pod }} in {{ $labels.namespace }} fails.
-          description: It cannot read the journal or the archive of the primary. The condition Ready says why.
+          description: It cannot read the journal or the archive of the primary, or could not be promoted. The condition Ready says why.
       - alert: EtcdStandbyDiffers
         expr: cairn_standby_differs == 1
         for: 1m

@@ -127,6 +127,8 @@ async fn recreated_cluster_with_same_last_entry_starts_history() {
         // Wait for the entry that sets the cluster version, so that it cannot be the last one in the log.
         let port = url.rsplit_once(':').unwrap().1.parse().unwrap();
         wait_for_page(port, "/version", 200, r#""etcdcluster":"3.7"#);
+        // The same for the entry that names the history for its first reader.
+        follow_journal(url, None, None).await.unwrap();
 
         let change_leader = async || {
             let leader = usize::from(client::leader(url).await == ids[1]);

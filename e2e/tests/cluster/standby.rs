@@ -3,6 +3,7 @@
 mod feeds;
 mod forced;
 pub(crate) mod kills;
+mod mistakes;
 mod switchover;
 
 use std::{path::Path, process::Command, sync::Arc, time::Duration};

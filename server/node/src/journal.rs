@@ -12,12 +12,14 @@ use archive::timeline::MAX_STEP_MS;
 use parking_lot::Mutex;
 use proto::{
     cairnpb::{FollowResponse, Moment, Opened, Position},
+    etcdserverpb::InternalRaftRequest,
     raftpb::Entry,
 };
 use state::{
     journal::{position, redact_login},
     version,
 };
+use succession::history;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},
     task::spawn_blocking,
@@ -58,12 +60,15 @@ type Responses = mpsc::Receiver<Result<FollowResponse, JournalError>>;
 pub(crate) struct Journal {
     moments: Mutex<VecDeque<Moment>>,
     reader_permits: Arc<Semaphore>,
+    /// Held while the history is named, so that readers that come at once cause one entry.
+    naming: tokio::sync::Mutex<()>,
 }
 
 impl Default for Journal {
     fn default() -> Self {
         Self {
             moments: Mutex::default(),
+            naming: tokio::sync::Mutex::default(),
             reader_permits: Arc::new(Semaphore::new(MAX_READERS)),
         }
     }
@@ -160,6 +165,25 @@ async fn record_confirmed_time(shared: &Shared, backend: &NodeBackend) -> Option
     Some(index)
 }
 
+/// Gives the history an ID if it has none. Without a quorum that is left to a later call: readers must still get entries.
+pub(crate) async fn name_history(shared: &Arc<Shared>) {
+    let lacks_id = || history::ids(&shared.published.load().histories).is_empty();
+    let name = async {
+        let _naming = shared.journal.naming.lock().await;
+        let backend = NodeBackend::new(Arc::clone(shared));
+        if backend.wait_linearizable().await.is_ok() && lacks_id() {
+            let request = InternalRaftRequest {
+                alarm: Some(history::naming_request(rand::random())),
+                ..InternalRaftRequest::default()
+            };
+            let _ = backend.propose(request).await;
+        }
+    };
+    if lacks_id() && shared.leader() != 0 {
+        let _ = timeout(2 * shared.settings.election_timeout, name).await;
+    }
+}
+
 /// Streams the entries after `after`, or after the last applied entry that has data.
 ///
 /// # Errors
@@ -174,6 +198,7 @@ pub(crate) async fn stream_entries(
     let permit = Arc::clone(&shared.journal.reader_permits)
         .try_acquire_owned()
         .map_err(|_| JournalError::Busy(MAX_READERS))?;
+    name_history(shared).await;
     let after = match after {
         Some(after) => check_position(shared, after).await?,
         None => find_start_position(shared).await?,
@@ -272,6 +297,7 @@ async fn send_entries(
         member_id: settings.member_id,
         min_lease_ttl: min_lease_ttl(settings.election_timeout),
         server_version: version::SERVER.to_string(),
+        histories: shared.published.load().histories.to_vec(),
     });
 
     let mut last_sent_index = after.index;

@@ -310,6 +310,7 @@ impl Node {
             .transport()
             .map(Arc::clone)
             .map_or_else(axum::Router::new, peer::router)
+            .merge(site::peer_router(&self.shared))
     }
 
     /// Transfers leadership, if this member is the leader and another voter is reachable.

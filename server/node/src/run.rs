@@ -99,7 +99,15 @@ async fn run(
         config.client_memory_bytes = budget::default_bytes();
     }
 
+    if standby::is_empty_beside_primary(config).await? {
+        warn!("this member has no data, and the other site has: it begins as a standby");
+        config.site.begins_as_standby = true;
+    }
     let role = prepare_role(config)?;
+    // A member that has had a role in a pair of sites is past its migration, also if a new copy has replaced that record.
+    if role.record.is_some() && config.guard.is_none() {
+        config.follow = None;
+    }
     let migration_routes = if role.is_standby() {
         Some(axum::Router::new())
     } else {

@@ -12,27 +12,30 @@ use std::{
 };
 
 use anyhow::{Context, anyhow, bail, ensure};
+use axum::{Json, Router, extract::State, http::StatusCode, routing::get};
 use config::Config;
 use metrics::Text;
 use parking_lot::Mutex;
 use process::format_error;
 use proto::{
     cairnpb::{
-        FirstMember, Fork, SiteChanged, SiteRole, SiteStatus, promote::Way, site_change::Change,
+        FirstMember, Fork, Promote, SiteChanged, SiteRole, SiteStatus, promote::Way,
+        site_change::Change,
     },
     etcdserverpb::{AlarmRequest, InternalRaftRequest, alarm_request::AlarmAction},
 };
-use standby::{Record, Remote, Role, Standby};
+use standby::{Record, Remote, Role, Standby, find_migration_fence};
 use state::Error;
 use succession::{
     Fence, Token,
-    fork::{Relation, find_successor, relate},
+    fork::{Relation, find_successor, relate, yield_to},
 };
 use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::{
     backend::NodeBackend,
+    journal,
     shared::{Shared, StopReason},
 };
 
@@ -54,6 +57,16 @@ pub(crate) struct Site {
     cancellation: tokio::sync::RwLock<()>,
     /// Whether the record names the next role.
     is_restarting: Mutex<bool>,
+    other: Mutex<OtherSite>,
+}
+
+/// What a primary has found when it last asked the other site.
+#[derive(Clone, Default)]
+struct OtherSite {
+    /// Why no member has answered.
+    error: Option<String>,
+    /// The ID of a cluster that accepts writes there.
+    rival: Option<String>,
 }
 
 impl Site {
@@ -71,6 +84,7 @@ impl Site {
                 .unwrap_or_default(),
             cancellation: tokio::sync::RwLock::default(),
             is_restarting: Mutex::new(false),
+            other: Mutex::default(),
         })
     }
 
@@ -170,11 +184,37 @@ pub(crate) async fn status(shared: &Shared) -> anyhow::Result<SiteStatus> {
     };
     status.has_leader = shared.leader() != 0;
     status.is_cancelling = is_cancelling;
+    if !site.is_standby {
+        let OtherSite { error, rival } = site.other.lock().clone();
+        let blind = error
+            .map(|error| format!("it would not notice a promotion of the other site: {error}"));
+        let doubled = rival.as_ref().map(|id| {
+            format!("cluster {id} accepts writes at the other site too: stop one of the two")
+        });
+        status.obstacle = find_migration_fence(&shared.published.load())
+            .or(doubled)
+            .or(blind)
+            .unwrap_or_default();
+        status.rival = rival.unwrap_or_default();
+    }
     if let Some(fork) = site.successor.get() {
         status.set_role(SiteRole::Superseded);
         status.successor = Some(fork.clone());
     }
     Ok(status)
+}
+
+/// Shows this member's role to the members of its site that are still a standby.
+pub(crate) fn peer_router(shared: &Arc<Shared>) -> Router {
+    let report = async |State(shared): State<Arc<Shared>>| {
+        let status = status(&shared)
+            .await
+            .map_err(|_| StatusCode::INTERNAL_SERVER_ERROR);
+        status.map(|status| Json(serde_json::json!({ "status": status })))
+    };
+    Router::new()
+        .route(standby::REPORT_PATH, get(report))
+        .with_state(Arc::clone(shared))
 }
 
 /// Executes a user's change. The error says what to do.
@@ -186,20 +226,27 @@ pub(crate) async fn change(shared: Arc<Shared>, change: Change) -> anyhow::Resul
             let _no_restart = shared.restart_lock.read().await;
             changed = standby.promote(request).await?;
         }
-        (Change::Rejoin(request), Some(standby)) => standby.rejoin(request.keep_data)?,
+        (Change::Rejoin(request), Some(standby)) => standby.rejoin(request.keep_data).await?,
         (_, Some(_)) => bail!("this is a standby: give the endpoints of the primary"),
-        (Change::Promote(request), None) => {
-            changed.fork = Some(find_promotion(&shared, request.way).await?)
-        }
+        (Change::Promote(request), None) => match shared.site.successor.get() {
+            Some(successor) => prepare_return(&shared, successor, &request).await?,
+            None => changed.fork = Some(find_promotion(&shared, request.way).await?),
+        },
         (Change::Rejoin(request), None) => {
-            ensure!(
-                shared.site.is_superseded(),
-                "this is a primary that no site has replaced, so it keeps its data"
-            );
+            let successor = shared
+                .site
+                .successor
+                .get()
+                .context("this is a primary that no site has replaced, so it keeps its data")?;
             ensure!(
                 !shared.site.config.site.name.is_empty(),
                 "a standby needs --cairn-site and --cairn-remote: restart this member with them"
             );
+            shared
+                .site
+                .remote
+                .check_rejoin(&successor.cluster_id, SiteRole::Superseded)
+                .await?;
             let (keep_data, members) = (request.keep_data, own_members(&shared));
             restart_as(&shared, &Record::Clearing { keep_data, members })?;
         }
@@ -218,6 +265,34 @@ pub(crate) async fn change(shared: Arc<Shared>, change: Change) -> anyhow::Resul
     }
     changed.status = Some(status(&shared).await?);
     Ok(changed)
+}
+
+/// Restarts a superseded member as a standby with its own data, which a forced promotion can then use.
+async fn prepare_return(
+    shared: &Shared,
+    successor: &Fork,
+    request: &Promote,
+) -> anyhow::Result<()> {
+    let Fork {
+        site, cluster_id, ..
+    } = successor;
+    ensure!(
+        request.way == Some(Way::Abandon(cluster_id.clone())),
+        "site {site} has replaced this cluster. 'cairn standby rejoin' makes it a standby. If {site} is gone, run 'cairn \
+         standby promote --abandon {cluster_id}'"
+    );
+    let own_name = &shared.site.config.site.name;
+    ensure!(
+        !own_name.is_empty(),
+        "this member has no --cairn-site: start it with the name of its site"
+    );
+    shared
+        .site
+        .remote
+        .check_return(own_name, successor, request.without_claim)
+        .await?;
+    host::flush(shared).await;
+    restart_as(shared, &Record::returning(successor, own_members(shared)))
 }
 
 /// The promotion that a repeated request has asked for.
@@ -253,6 +328,9 @@ async fn fence(shared: &Arc<Shared>, successor: &str) -> anyhow::Result<()> {
             ))
         );
     }
+    if let Some(problem) = find_migration_fence(&shared.published.load()) {
+        bail!(OtherSuccessor(problem));
+    }
     match propose_alarm(shared, AlarmAction::Activate, Fence::for_site(successor)).await {
         Err(Error::Fenced) => bail!(OtherSuccessor(format!(
             "the primary is fenced for another site than {successor}. 'cairn standby cancel' there lifts that fence"
@@ -266,14 +344,17 @@ async fn fence(shared: &Arc<Shared>, successor: &str) -> anyhow::Result<()> {
 async fn unfence(shared: &Arc<Shared>, force: bool) -> anyhow::Result<()> {
     if let Some(fork) = shared.site.successor.get() {
         bail!(
-            "site {} has replaced this cluster. 'cairn standby rejoin' makes it a standby",
-            fork.site
+            "site {} has replaced this cluster. 'cairn standby rejoin' makes it a standby. If that site is gone, run \
+             'cairn standby promote --abandon {}'",
+            fork.site,
+            fork.cluster_id
         );
     }
     let _cancelling = shared.site.cancellation.write().await;
     api::Backend::wait_linearizable(&NodeBackend::new(Arc::clone(shared))).await?;
     let Some(fence) = shared.published.load().alarms.fence() else {
-        return Ok(());
+        return find_migration_fence(&shared.published.load())
+            .map_or(Ok(()), |problem| Err(anyhow!(problem)));
     };
     if !force {
         check_successor_is_standby(shared, fence).await?;
@@ -411,19 +492,37 @@ fn restart_as(shared: &Shared, record: &Record) -> anyhow::Result<()> {
 /// Asks the other site once whether it has replaced this cluster, and acts on that.
 pub(crate) async fn look_for_successor(shared: &Arc<Shared>) -> anyhow::Result<()> {
     let answers = shared.site.remote.ask().await;
-    let forks: Vec<Fork> = answers
-        .statuses
-        .into_iter()
-        .flat_map(|(_, status)| status.forks)
-        .collect();
+    let others = || answers.statuses.iter().map(|(_, status)| status);
+    let rival = others().find(|other| {
+        other.role() == SiteRole::Primary
+            && other.has_leader
+            && other.site != shared.site.config.site.name
+    });
+    *shared.site.other.lock() = OtherSite {
+        error: answers
+            .errors
+            .first()
+            .filter(|_| answers.statuses.is_empty())
+            .cloned(),
+        rival: rival.map(|rival| rival.cluster_id.clone()),
+    };
+
+    let forks: Vec<Fork> = others().flat_map(|other| other.forks.clone()).collect();
     let known = shared.site.successor.get();
-    if forks.is_empty() && known.is_none() {
+    if forks.is_empty() && known.is_none() && rival.is_none() {
         return Ok(());
     }
-    match (find_successor(&status(shared).await?, &forks), known) {
+    let own = status(shared).await?;
+    let winner = rival.and_then(|rival| yield_to(&own, rival));
+    match (find_successor(&own, &forks), known.or(winner.as_ref())) {
         (Some(fork), _) => give_way(shared, fork.clone(), true).await,
         (None, Some(fork)) => give_way(shared, fork.clone(), false).await,
-        (None, None) => Ok(()),
+        (None, None) => {
+            if rival.is_some() {
+                shared.site.remote.supersede(&answers, &own.forks).await;
+            }
+            Ok(())
+        }
     }
 }
 
@@ -434,6 +533,7 @@ pub(crate) async fn watch(shared: Arc<Shared>) {
         if let Err(error) = look_for_successor(&shared).await {
             return shared.fail_node(format_error(&error));
         }
+        journal::name_history(&shared).await;
         // The fence stops the members that do not know the successor yet.
         if let Some(fork) = shared.site.successor.get()
             && !shared.site.is_fenced.load(Ordering::Acquire)

@@ -1,8 +1,11 @@
 //! Planned changes of the roles. The commands are those of `docs/server/standby.md`.
 
-use std::fs;
+use std::{cell::RefCell, fs};
 
-use e2e::{Authority, CertificateSpec, etcdctl::assert_success, pages, process::page, sites::Site};
+use e2e::{
+    Authority, CertificateSpec, Kind, etcdctl::assert_success, pages, previous, process::page,
+    sites::Site,
+};
 
 use super::{LoadOnBoth, assert_fails, etcdctl, read, run_documented, start_pair, wait_until};
 
@@ -206,4 +209,45 @@ fn users_and_leases_survive_a_switchover_with_tls() {
     east.wait_until_following(&west, "journal");
     east.client_flags[1] = "--user=ann:hers".to_owned();
     assert_eq!(read(&east, "lock"), "");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs an earlier release: make full SHARD=releases"]
+async fn released_sites_are_upgraded_under_load_and_switched_over() {
+    let folder = tempfile::tempdir().unwrap();
+    let members = RefCell::new(Vec::new());
+    let (mut east, mut west) = start_pair(folder.path(), 3, &[], |member| {
+        members.borrow_mut().push(member.clone());
+        member.with_kind(Kind::CairnRelease(previous::newest()))
+    });
+    let members = members.into_inner();
+    let both = LoadOnBoth::start(&east, &west).await;
+
+    // The sites take turns, so each has old members beside new ones while the other has too.
+    for index in [0, 3, 1, 4, 2, 5] {
+        let (site, other) = if index < 3 {
+            (&mut east, &west)
+        } else {
+            (&mut west, &east)
+        };
+        let cluster: Vec<_> = members[index / 3 * 3..][..3].iter().collect();
+        let flags = vec![format!("--cairn-site={}", site.name), other.remote_flag()];
+        let member = members[index]
+            .clone()
+            .with_client_url(&site.urls[index % 3])
+            .with_flags(flags);
+        assert!(site.servers[index % 3].stop().success());
+        site.servers[index % 3] = member.launch(folder.path(), &cluster, "new");
+        both.continue_on(&east, &west).await;
+    }
+    for site in [&east, &west] {
+        site.wait_for_all(|status| status["histories"][0]["ids"][0].is_string());
+    }
+
+    west.run_ok("standby switchover");
+    both.continue_on(&west, &east).await;
+    both.load.finish().await;
+    for server in east.servers.iter().chain(&west.servers) {
+        assert!(!server.log().contains("downloading a base"));
+    }
 }

@@ -1,7 +1,10 @@
 //! Reads, writes, lists and deletes the objects of an archive. A base is a full backup of the database, and a log
 //! object holds the raft entries between two positions.
 
+mod download;
+mod heartbeat;
 mod inventory;
+mod recent;
 mod sites;
 
 use std::{
@@ -22,9 +25,10 @@ use proto::cairnpb::LogObject;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{sync::mpsc, task::spawn_blocking, time::timeout};
 
+use self::download::Download;
 pub use self::{
+    heartbeat::{Heartbeat, HeartbeatObject, KeysHash},
     inventory::Inventory,
-    sites::{Claim, Heartbeat, KeysHash},
 };
 use crate::{
     base::{compress, decompress},
@@ -37,6 +41,7 @@ use crate::{
     },
     location::{Location, Provider},
     log,
+    plan::Target,
     seal::{Decryption, Encryption, Key as EncryptionKey, Keys},
     upload::Upload,
 };
@@ -420,10 +425,18 @@ impl Archive {
     /// # Errors
     /// An error of the store.
     pub async fn list_all(&self) -> Result<Vec<Listing>, Error> {
+        self.list_all_for(None).await
+    }
+
+    /// Like [`Archive::list_all`]. With a target, log objects may be left out that are older than its base.
+    ///
+    /// # Errors
+    /// An error of the store.
+    pub async fn list_all_for(&self, target: Option<Target>) -> Result<Vec<Listing>, Error> {
         let mut all = Vec::new();
         for (id, history) in self.read_histories().await? {
             match history {
-                Some(history) => all.push(self.list(history).await?),
+                Some(history) => all.push(self.list_for(history, target).await?),
                 None => all.extend(self.list_without_history_json(id).await?),
             }
         }
@@ -441,6 +454,7 @@ impl Archive {
             parent: None,
             start: None,
             key_id: None,
+            lineage: Vec::new(),
         };
         let mut listing = self.list(placeholder).await?;
         let first_log = listing.logs.iter().find(|log| log.has_times());
@@ -459,6 +473,18 @@ impl Archive {
     /// # Errors
     /// An error of the store.
     pub async fn list(&self, history: History) -> Result<Listing, Error> {
+        self.list_for(history, None).await
+    }
+
+    /// Like [`Archive::list_all_for`], for one history.
+    ///
+    /// # Errors
+    /// An error of the store.
+    pub async fn list_for(
+        &self,
+        history: History,
+        target: Option<Target>,
+    ) -> Result<Listing, Error> {
         let id = history.id;
         let names = self.base_names(id).await?;
 
@@ -481,7 +507,10 @@ impl Archive {
 
         // List the objects after reading the manifests. A database is written before its manifest, so one that is
         // missing now is really lost, and not still being uploaded.
-        let inventory = self.take_inventory(id).await?;
+        let inventory = match target.and_then(|target| recent::first_needed_index(&bases, target)) {
+            Some(index) => self.take_inventory_after(&history, index).await?,
+            None => self.take_inventory(id).await?,
+        };
         // Bases with a lost database or an unreadable manifest count as damaged, even without a stored mark.
         let mut marks: Vec<DamageMark> = inventory.marks().collect();
         let without_database = bases.iter().filter(|base| !inventory.has_database(base));
@@ -638,10 +667,8 @@ impl Archive {
         object_path: &ObjectPath,
         chunks: mpsc::Sender<Bytes>,
     ) -> Result<(), Error> {
-        let action = format!("read {object_path}");
-        let object = with_timeout(STALL_TIMEOUT, &action, self.store.get(object_path)).await?;
-        let mut stream = object.into_stream();
-        while let Some(chunk) = with_timeout(STALL_TIMEOUT, &action, stream.try_next()).await? {
+        let mut download = Download::begin(&*self.store, object_path).await?;
+        while let Some(chunk) = download.next().await? {
             self.transferred_bytes
                 .fetch_add(chunk.len() as u64, Ordering::Relaxed);
             if chunks.send(chunk).await.is_err() {
@@ -768,19 +795,21 @@ impl Archive {
     /// Reads a whole object. One of more than `limit` bytes counts as damaged.
     pub(crate) async fn get(&self, object_path: &ObjectPath, limit: u64) -> Result<Bytes, Error> {
         let read = async {
-            let object = self.store.get(object_path).await?;
-            if object.meta.size <= limit {
-                object.bytes().await.map(Some)
-            } else {
-                Ok(None)
+            let mut download = Download::begin(&*self.store, object_path).await?;
+            if download.size() > limit {
+                return Err(Error::Damaged {
+                    path: object_path.to_string(),
+                    problem: format!("it has more than {limit} bytes"),
+                });
             }
+            let mut content = Vec::new();
+            while let Some(chunk) = download.next().await? {
+                content.extend_from_slice(&chunk);
+            }
+            Ok(content.into())
         };
-        with_timeout(STALL_TIMEOUT, &format!("read {object_path}"), read)
-            .await?
-            .ok_or_else(|| Error::Damaged {
-                path: object_path.to_string(),
-                problem: format!("it has more than {limit} bytes"),
-            })
+        let read = timeout(STALL_TIMEOUT, read).await;
+        read.map_err(|_| Error::timeout(format!("read {object_path}")))?
     }
 
     async fn put_json(
@@ -868,6 +897,7 @@ mod tests {
             parent: None,
             start: None,
             key_id: None,
+            lineage: Vec::new(),
         };
         archive.begin_history(&history).await.unwrap();
         let archive = open_archive(must_exist).await.unwrap();

@@ -126,6 +126,11 @@ impl HttpConnector for Connector {
     }
 }
 
+/// The answer of Backblaze B2 and others. `object_store` would retry it like any error of a server.
+#[derive(Debug, thiserror::Error)]
+#[error("the store has no conditional writes (501 Not Implemented)")]
+pub(crate) struct NoConditionalWrites;
+
 struct Service {
     client: Client<HttpsConnector<address::Connector>, HttpRequestBody>,
     settings: Connector,
@@ -179,6 +184,7 @@ impl HttpService for Service {
             }
 
             let is_read = request.method() == "GET";
+            let is_conditional = request.headers().contains_key("if-none-match");
             let response = match timeout(RESPONSE_TIMEOUT, self.client.request(request)).await {
                 Ok(response) => response.map_err(|error| {
                     let kind = if error.is_connect() {
@@ -191,6 +197,9 @@ impl HttpService for Service {
                 Err(_) => return Err(timed_out()),
             };
             *settings.last_response.0.lock() = Some((response.headers().clone(), Timestamp::now()));
+            if is_conditional && response.status() == 501 {
+                return Err(HttpError::new(HttpErrorKind::Unknown, NoConditionalWrites));
+            }
             // S3 answers a request in the wrong region with a redirect or a refusal, and names the right one.
             if is_read
                 && matches!(response.status().as_u16(), 301 | 307 | 400)

@@ -8,7 +8,7 @@
 //! v1/<history>/bases/<index>-<unique>/verification.json
 //! v1/<history>/log/<before>.<last>.<since>-<until>.<revision>.<unique>.zst
 //! v1/<history>/damaged/<mark>
-//! v1/sites/<cluster>.heartbeat.json
+//! v1/sites/<cluster>.heartbeats/<number>.json
 //! v1/sites/<cluster>.successor.json
 //! ```
 //!
@@ -16,7 +16,7 @@
 
 use std::{fmt, str::FromStr};
 
-use proto::cairnpb::Position;
+use proto::cairnpb::{self, Position};
 use serde::{Deserialize, Serialize};
 
 /// The version of the layout: the first folder of an archive.
@@ -95,6 +95,9 @@ pub struct History {
     /// The fingerprint of the key that its objects are encrypted with, if they are.
     #[serde(default)]
     pub key_id: Option<String>,
+    /// How the cluster itself names this history and its ancestors; empty if it has not.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lineage: Vec<cairnpb::History>,
 }
 
 /// Where a history forked from another one.

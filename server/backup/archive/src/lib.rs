@@ -33,7 +33,9 @@ mod seal;
 pub mod timeline;
 mod upload;
 
-pub use archive::{Archive, Claim, Heartbeat, Inventory, KeysHash, Listing, MAX_LOG_BYTES};
+pub use archive::{
+    Archive, Heartbeat, HeartbeatObject, Inventory, KeysHash, Listing, MAX_LOG_BYTES,
+};
 pub use check::{Finding, Outcome, Report, check};
 pub use cloud::Variables;
 pub use coverage::{Cause, Coverage, Gap};

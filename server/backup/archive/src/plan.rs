@@ -409,6 +409,7 @@ pub(crate) mod tests {
             parent: None,
             start: None,
             key_id: None,
+            lineage: Vec::new(),
         }
     }
 

@@ -210,6 +210,11 @@ impl JournalArchiver {
                     if format!("{:x}", journal.opened.cluster_id)
                         == self.archive_end.borrow().history.cluster_id =>
                 {
+                    let mut current = self.archive_end.borrow().history.clone();
+                    history::update_lineage(&self.archive, &mut current, &journal.opened.histories)
+                        .await;
+                    self.archive_end
+                        .send_modify(|archive_end| archive_end.history = current);
                     return Ok(journal);
                 }
                 Err(error @ FollowError::Failed(_)) => self.status.report_failure(

@@ -3,9 +3,10 @@
 
 use archive::{Archive, Base, History, HistoryId, Listing, Manifest, Parent};
 use client::{FollowError, JournalStream, Members};
-use proto::cairnpb::{Fork, Moment, Position};
+use proto::cairnpb::{self, Fork, Moment, Position};
 use state::journal::position;
-use tracing::info;
+use succession::history::may_replace;
+use tracing::{info, warn};
 
 use super::now;
 
@@ -76,7 +77,7 @@ pub(super) async fn find(archive: &Archive, members: &Members) -> Result<Resumed
     let mut gap_candidates = Vec::new();
     // The newest history that the cluster does not continue. A new history records it as its parent.
     let mut parent = None;
-    for history in continuable_histories(archive, &cluster_id).await? {
+    for mut history in continuable_histories(archive, &cluster_id).await? {
         // Leave out damaged objects, so that those at the end are written again if a member still has their entries.
         let listing = archive.list(history.clone()).await?.intact();
         let end = find_end(archive, &listing).await?;
@@ -86,16 +87,19 @@ pub(super) async fn find(archive: &Archive, members: &Members) -> Result<Resumed
         };
 
         let last = log_end.last;
-        // After a gap, no entry can be compared. But a cluster's term and revision never decrease, so check those.
+        // After a gap, no entry can be compared. The identity decides, and term and revision never decrease.
         let is_revision_plausible = match (live_journal.opening_moment(), moment) {
             (Some(current), Some(archived)) => current.revision >= archived.revision,
             _ => true,
         };
-        let may_continue = live_journal.after.term >= last.term && is_revision_plausible;
+        let may_continue = live_journal.after.term >= last.term
+            && is_revision_plausible
+            && may_replace(&live_journal.opened.histories, &history.lineage, last.index);
 
         match open_journal_after(members, &listing, log_end).await {
             Ok(journal) => {
                 info!(history = %history.id, index = last.index, "continuing the archive");
+                update_lineage(archive, &mut history, &journal.opened.histories).await;
                 return Ok(ResumedHistory {
                     history,
                     journal,
@@ -120,15 +124,17 @@ pub(super) async fn find(archive: &Archive, members: &Members) -> Result<Resumed
     // Continue a history after a gap only if no other history has this cluster ID. Otherwise begin a new one.
     let is_unambiguous = gap_candidates.len() == 1 && parent.is_none();
     let (history, gap_after) = match gap_candidates.pop() {
-        Some(only_candidate) if is_unambiguous => only_candidate,
+        Some((mut history, gap_after)) if is_unambiguous => {
+            update_lineage(archive, &mut history, &live_journal.opened.histories).await;
+            (history, gap_after)
+        }
         _ => {
             if let Some((fork, journal)) = open_at_fork(members, &cluster_id).await {
                 live_journal = journal;
                 parent = parent.or(find_parent(archive, &fork).await?);
             }
-            let start = Some(live_journal.after);
             (
-                begin_history(archive, cluster_id, parent, start).await?,
+                begin_history(archive, cluster_id, parent, Some(&live_journal)).await?,
                 None,
             )
         }
@@ -140,6 +146,21 @@ pub(super) async fn find(archive: &Archive, members: &Members) -> Result<Resumed
         journal: live_journal,
         gap_after,
     })
+}
+
+/// Records the identity of a cluster that has shown to continue a history. Earlier releases have written none.
+pub(super) async fn update_lineage(
+    archive: &Archive,
+    history: &mut History,
+    lineage: &[cairnpb::History],
+) {
+    if !lineage.is_empty() && lineage != history.lineage {
+        history.lineage = lineage.to_vec();
+        // A bucket may forbid to replace an object, and the backups do not depend on it.
+        if let Err(error) = archive.begin_history(history).await {
+            warn!(%error, "could not record the identity of the history");
+        }
+    }
 }
 
 /// The journal of a promoted standby from its first entry on, if a member still has that. The old primary can then
@@ -288,13 +309,14 @@ fn to_position((index, term, checksum): (u64, u64, u32)) -> Position {
     }
 }
 
-/// Begins a new history in the archive. Its log will continue after the entry `start`, which is `None` for etcd.
+/// Begins a new history in the archive. Its log will be that of `journal`, which is `None` for etcd.
 async fn begin_history(
     archive: &Archive,
     cluster_id: String,
     parent: Option<Parent>,
-    start: Option<Position>,
+    journal: Option<&JournalStream>,
 ) -> Result<History, archive::Error> {
+    let start = journal.map(|journal| journal.after);
     let history = History {
         id: HistoryId::random(),
         cluster_id,
@@ -302,6 +324,9 @@ async fn begin_history(
         parent,
         start: start.map(|entry| (entry.index, entry.term, entry.checksum)),
         key_id: archive.key_id(),
+        lineage: journal
+            .map(|journal| journal.opened.histories.clone())
+            .unwrap_or_default(),
     };
     archive.begin_history(&history).await?;
     info!(history = %history.id, "beginning a history");

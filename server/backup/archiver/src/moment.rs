@@ -82,7 +82,16 @@ pub(super) async fn list_for_target(
     archive: &Archive,
     target: Target,
 ) -> Result<Vec<Listing>, archive::Error> {
-    let listings = archive.list_all().await?;
+    list_since(archive, target, None).await
+}
+
+/// Like [`list_for_target`], without the log objects that are too old for `oldest`.
+pub(super) async fn list_since(
+    archive: &Archive,
+    target: Target,
+    oldest: Option<Target>,
+) -> Result<Vec<Listing>, archive::Error> {
+    let listings = archive.list_all_for(oldest).await?;
     // Wait only if the time is within the archiver's usual lag, and no history has a log object that reaches it yet.
     if let Target::Time(time) = target
         && let wait_ms @ 0..=ARCHIVED_WITHIN_MS = time + ARCHIVED_WITHIN_MS - now()
@@ -92,7 +101,7 @@ pub(super) async fn list_for_target(
             .all(|log| log.until < time)
     {
         tokio::time::sleep(Duration::from_millis(wait_ms.unsigned_abs())).await;
-        return archive.list_all().await;
+        return archive.list_all_for(oldest).await;
     }
     Ok(listings)
 }

@@ -92,7 +92,12 @@ pub(super) async fn replay_from_any_base(
         announce(&source);
         match replay(archive, &source, scratch, None).await {
             Err(error) if error.is::<DamagedBase>() => {
-                let Some(earlier) = source.with_earlier_base(listings) else {
+                let mut earlier = source.with_earlier_base(listings);
+                if earlier.is_none() {
+                    // The listings may lack the log before the base.
+                    earlier = source.with_earlier_base(&archive.list_all().await?);
+                }
+                let Some(earlier) = earlier else {
                     return Err(error);
                 };
                 eprintln!("Warning: {error}");

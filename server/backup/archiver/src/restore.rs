@@ -158,8 +158,15 @@ pub(super) async fn restore(
     output: Output,
     scratch: &ScratchDir,
 ) -> anyhow::Result<Restored> {
-    let listings = moment::list_for_target(archive, target).await?;
-    let source = moment::find_source(archive, &listings, &settings.history, target).await?;
+    // The whole log takes long to list. It is needed only to get around damage, or to explain a refusal.
+    let mut listings = moment::list_since(archive, target, Some(target)).await?;
+    let source = match moment::find_source(archive, &listings, &settings.history, target).await {
+        Ok(source) => source,
+        Err(_) => {
+            listings = archive.list_all().await?;
+            moment::find_source(archive, &listings, &settings.history, target).await?
+        }
+    };
     let users = if settings.keep_users {
         let any_history = "";
         let newest =
@@ -172,18 +179,35 @@ pub(super) async fn restore(
     };
 
     let history = source.history.to_string();
-    let warnings = source.warnings.clone();
+    let mut warnings = source.warnings.clone();
     for warning in &warnings {
         eprintln!("Warning: {warning}");
     }
     let state = replay_from_any_base(archive, &listings, source, scratch, announce).await?;
 
     // Take the maximum over all histories, because clients may have seen the revisions of an earlier restore.
-    let newest_revision = listings
+    let mut newest_revision = listings
         .iter()
         .map(Listing::revision)
         .max()
         .unwrap_or_default();
+    // The same holds for a standby that was promoted. An unreadable claim must not prevent a restore.
+    for listing in &listings {
+        match archive.successor(&listing.history.cluster_id).await {
+            Ok(claim) => {
+                newest_revision = claim
+                    .iter()
+                    .map(succession::fork::first_revision)
+                    .fold(newest_revision, i64::max)
+            }
+            Err(error) => {
+                let warning =
+                    format!("if a standby was promoted, its revisions may be used again: {error}");
+                eprintln!("Warning: {warning}");
+                warnings.push(warning);
+            }
+        }
+    }
     let write_task = spawn_blocking(move || {
         // Move the whole struct into the closure, not only `machine`: the temporary folder must outlive the engine.
         let state = state;

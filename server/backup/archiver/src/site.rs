@@ -3,18 +3,21 @@
 
 use std::time::Duration;
 
-use archive::{Archive, Heartbeat, KeysHash};
+use archive::{Archive, Heartbeat, HeartbeatObject, KeysHash};
 use client::{Member, Members, describe_status};
 use process::format_error;
 use proto::cairnpb::{SiteRole, SiteStatus, site_change::Change};
-use succession::fork::find_successor;
+use succession::{
+    fork::find_successor,
+    history::{ids, is_same},
+};
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
 };
 use tracing::warn;
 
-use super::now;
+use super::{history::update_lineage, now};
 
 /// The time between two looks at the archive, and between two heartbeats.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -26,12 +29,15 @@ pub(super) async fn run(archive: Archive, members: Members) {
     let (hashes, last_hash) = watch::channel(None);
     let mut hashed: Option<(String, Instant)> = None;
     let mut last_error = String::new();
+    let mut object = HeartbeatObject::default();
+    let mut recorded_ids = Vec::new();
     loop {
         // The heartbeat promises all writes before this time, so it is taken before the indexes.
         let time = now();
         let mut answers = members.site_statuses().await.statuses;
         answers.retain(|(_, status)| status.role() != SiteRole::Standby);
         let mut result = fence_if_replaced(&archive, &members, &answers).await;
+        result = result.and(record_new_ids(&archive, &answers, &mut recorded_ids).await);
 
         // Only a cluster with a site name pays for heartbeats.
         let current = answers.iter().filter(|(_, status)| {
@@ -49,12 +55,16 @@ pub(super) async fn run(archive: Archive, members: Members) {
             let heartbeat = Heartbeat {
                 time,
                 index: status.index,
+                revision: status.revision,
+                lineage: status.histories.clone(),
                 forks: status.forks.clone(),
                 hash: hash
                     .filter(|(id, _)| id == cluster_id)
                     .map(|(_, hash)| hash),
             };
-            let written = archive.put_heartbeat(cluster_id, &heartbeat).await;
+            let written = archive
+                .put_heartbeat(cluster_id, &heartbeat, &mut object)
+                .await;
             result = result.and(written.map_err(Into::into));
         }
 
@@ -71,6 +81,27 @@ pub(super) async fn run(archive: Archive, members: Members) {
         last_error = error;
         sleep(INTERVAL).await;
     }
+}
+
+/// In a rolling upgrade each member adds an ID to the history, and a standby may know only the last one.
+async fn record_new_ids(
+    archive: &Archive,
+    answers: &[(Member, SiteStatus)],
+    recorded: &mut Vec<String>,
+) -> anyhow::Result<()> {
+    let lineages = answers.iter().map(|(_, status)| &status.histories);
+    if let Some(lineage) = lineages.max_by_key(|lineage| ids(lineage).len())
+        && ids(lineage).len() > 1
+        && ids(lineage) != *recorded
+    {
+        if let Some(mut newest) = archive.list_histories().await?.pop()
+            && is_same(ids(&newest.lineage), ids(lineage))
+        {
+            update_lineage(archive, &mut newest, lineage).await;
+        }
+        *recorded = ids(lineage).to_vec();
+    }
+    Ok(())
 }
 
 async fn fence_if_replaced(

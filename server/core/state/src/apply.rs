@@ -18,6 +18,7 @@ use proto::{
     membershippb::{ClusterMemberAttrSetRequest, DowngradeInfoSetRequest},
     raftpb::ConfChange,
 };
+use succession::history;
 
 use crate::{
     alarms::alarm_key,
@@ -344,7 +345,31 @@ impl<E: Engine> Batch<'_, E> {
         Ok(Ok(Reply::Done))
     }
 
+    /// Begins a history that shares the entries up to `index` with the last one, if there is one.
+    pub fn begin_history(&mut self, index: u64) -> Result<(), Fatal> {
+        if self.next_state.histories.is_empty() {
+            return Ok(());
+        }
+        history::begin(
+            Arc::make_mut(&mut self.next_state.histories),
+            index,
+            self.writer.revision(),
+        );
+        self.write_histories()
+    }
+
+    fn write_histories(&mut self) -> Result<(), Fatal> {
+        // Serializing strings and numbers cannot fail.
+        let row = serde_json::to_vec(&*self.next_state.histories).unwrap_or_default();
+        self.put_row(Family::Cluster, site::HISTORIES_KEY, row)
+    }
+
     fn apply_alarm(&mut self, request: AlarmRequest) -> ApplyResult {
+        if let Some(id) = history::id_in(&request) {
+            history::name(Arc::make_mut(&mut self.next_state.histories), id);
+            self.write_histories()?;
+        }
+
         let mut response = AlarmResponse {
             header: header(self.writer.revision()),
             alarms: Vec::new(),
@@ -465,6 +490,10 @@ impl<E: Engine> Batch<'_, E> {
                     let removed = Bytes::from_static(members::REMOVED);
                     self.put_row(Family::MembersRemoved, &key, removed)?;
                     self.removed_self |= removed_id == self.options.member_id;
+                    // Only `--force-new-cluster` removes a member without a request. It may have dropped entries.
+                    if request_id == 0 {
+                        self.begin_history(index - 1)?;
+                    }
                 }
             }
         }

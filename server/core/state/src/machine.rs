@@ -13,6 +13,7 @@ use mvcc::{
 };
 use prost::Message;
 use proto::{
+    cairnpb::History,
     entries::data_bytes,
     etcdserverpb::{
         AlarmResponse, CompactionResponse, DeleteRangeResponse, LeaseGrantResponse,
@@ -31,7 +32,7 @@ use crate::{
     fatal::Fatal,
     lessor::Lessor,
     members::{MemberChange, Members},
-    request,
+    request, site,
     version::{Downgrade, Version},
 };
 
@@ -172,6 +173,8 @@ pub struct Published<S> {
     pub downgrade: Arc<Downgrade>,
     /// Users and roles.
     pub auth: Arc<Auth>,
+    /// The history of this state, after those that it descends from.
+    pub histories: Arc<Vec<History>>,
 }
 
 /// The replicated state on an engine.
@@ -345,6 +348,10 @@ impl<E: Engine> Machine<E> {
                     reason: format!("entry {} was applied last", batch.next_state.applied.index),
                 });
             }
+            // No leader has the term 1. So a state of that term with a history was restored, also if etcdutl did it.
+            if batch.next_state.applied.term <= 1 && position.term > 1 {
+                batch.begin_history(0)?;
+            }
             apply_entry(&mut batch, entry, position.index)?;
             batch.next_state.applied = position;
             if batch.writer.row_bytes() >= MAX_BATCH_BYTES {
@@ -476,6 +483,7 @@ fn load_published<S: Read>(view: View<S>) -> Result<Published<S>, Fatal> {
 
     Ok(Published {
         auth: Arc::new(load_auth(snapshot)?),
+        histories: Arc::new(site::read_histories(snapshot)?),
         applied: Applied {
             index: read_meta_number(snapshot, CONSISTENT_INDEX_KEY)?,
             term: read_meta_number(snapshot, TERM_KEY)?,

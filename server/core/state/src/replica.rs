@@ -5,7 +5,11 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use mvcc::{Engine, Family, Read, Store, View};
 use prost::Message;
-use proto::{cairnpb::Fork, leasepb::Lease, mvccpb::Event};
+use proto::{
+    cairnpb::{Fork, History},
+    leasepb::Lease,
+    mvccpb::Event,
+};
 use succession::fork::{MAX_FORKS, first_revision, log_start};
 
 use crate::{
@@ -145,6 +149,8 @@ impl<E: Engine> Replica<E> {
         }
         forks.drain(..forks.len().saturating_sub(MAX_FORKS - 1));
         forks.push(fork.clone());
+        // A copy does not see the primary's defragmentations, so its largest size ever would count against the quota.
+        self.store.record_defragmentation()?;
         self.replace_leases(&self.leases()?)?;
         let (index, term) = log_start(fork);
         self.begin_cluster(members, Applied { index, term }, &forks)
@@ -182,6 +188,14 @@ impl<E: Engine> Replica<E> {
             // Serializing strings and numbers cannot fail.
             let row = serde_json::to_vec(forks).unwrap_or_default();
             writer.put_row(Family::Cluster, site::FORKS_KEY, &row)?;
+            // All members must compute the same ID, and that of the new cluster is derived from the fork.
+            let history = History {
+                ids: vec![fork.cluster_id.clone()],
+                index: 0,
+                revision: first_revision(fork),
+            };
+            let row = serde_json::to_vec(&[history]).unwrap_or_default();
+            writer.put_row(Family::Cluster, site::HISTORIES_KEY, &row)?;
             if fork.is_forced {
                 let unused_key = format!("cairn/fork/{}", fork.cluster_id);
                 writer.skip_to(first_revision(fork), unused_key.into())?;

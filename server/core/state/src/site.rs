@@ -5,7 +5,7 @@ use std::{sync::Mutex, time::Duration};
 
 use mvcc::{Family, Read, View};
 use proto::{
-    cairnpb::Fork,
+    cairnpb::{Fork, History},
     etcdserverpb::{AlarmResponse, InternalRaftRequest, alarm_request::AlarmAction},
 };
 use succession::Fence;
@@ -20,6 +20,8 @@ use crate::{
 
 /// The row of family `cluster` with the forks, as JSON. etcd keeps it, and ignores it.
 pub(crate) const FORKS_KEY: &[u8] = b"cairnForks";
+/// The same for the histories. Only a cluster that has had a site name or a reader of its journal has it.
+pub(crate) const HISTORIES_KEY: &[u8] = b"cairnHistories";
 
 /// Whether a request changes keys, leases or users, or reads keys through the log.
 pub fn uses_data(request: &InternalRaftRequest) -> bool {
@@ -101,4 +103,12 @@ pub fn forks<S: Read>(view: &View<S>) -> Result<Vec<Fork>, Fatal> {
     };
     serde_json::from_slice(&row)
         .map_err(|error| Fatal::Store(format!("the row of the forks: {error}")))
+}
+
+/// The histories in a state. An unreadable row counts as missing: the history then gets a new ID, which replaces no copy.
+pub(crate) fn read_histories(rows: &impl Read) -> Result<Vec<History>, Fatal> {
+    let row = rows.get(Family::Cluster, HISTORIES_KEY)?;
+    Ok(row
+        .and_then(|row| serde_json::from_slice(&row).ok())
+        .unwrap_or_default())
 }

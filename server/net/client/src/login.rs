@@ -15,10 +15,14 @@ use tonic::{
 /// An auth token, as requests carry it.
 pub type Token = MetadataValue<Ascii>;
 
+/// Returns a password that may have changed, or `None` if it cannot be read now.
+pub(crate) type PasswordSource = Box<dyn Fn() -> Option<String> + Send + Sync>;
+
 /// An etcd user, and its current auth token.
 pub struct Login {
     /// The name and password. `None` if only a token was configured, which then cannot be replaced when it expires.
     credentials: Option<(String, String)>,
+    pub(crate) password_source: Option<PasswordSource>,
     /// Whether requests continue without a token while the store has authentication disabled.
     allows_disabled_auth: bool,
     token: Mutex<Option<Token>>,
@@ -51,6 +55,7 @@ impl Login {
     pub fn of_token(token: MetadataValue<Ascii>) -> Self {
         Self {
             credentials: None,
+            password_source: None,
             allows_disabled_auth: false,
             token: Mutex::new(Some(token)),
         }
@@ -60,6 +65,7 @@ impl Login {
     pub fn for_caller(name: String, password: String) -> Self {
         Self {
             credentials: Some((name, password)),
+            password_source: None,
             allows_disabled_auth: false,
             token: Mutex::default(),
         }
@@ -87,6 +93,8 @@ impl Login {
         let Some((name, password)) = self.credentials.clone() else {
             return Err(Status::unauthenticated(INVALID_TOKEN));
         };
+        let current = self.password_source.as_ref().and_then(|read| read());
+        let password = current.unwrap_or(password);
         let request = to_request(AuthenticateRequest { name, password });
         let token = match AuthClient::new(channel).authenticate(request).await {
             Ok(response) => {

@@ -4,7 +4,7 @@ use std::{error::Error as _, iter::successors, sync::Arc, time::Duration};
 
 use address::Proxies;
 use anyhow::{Context, bail, ensure};
-use config::Client;
+use config::{Client, Credentials};
 use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use proto::{
@@ -133,6 +133,25 @@ impl Members {
             login: Login::from_settings(settings)?.map(Arc::new),
             call_timeout: settings.dial_timeout + settings.command_timeout,
         })
+    }
+
+    /// Like [`Members::new`], and calls `read_settings` again before each login, because a password file may change.
+    ///
+    /// # Errors
+    /// As there, or the first call fails.
+    pub fn with_changing_password(
+        read_settings: impl Fn() -> anyhow::Result<Client> + Send + Sync + 'static,
+    ) -> anyhow::Result<Self> {
+        let mut members = Self::new(&read_settings()?)?;
+        if let Some(login) = members.login.as_mut().and_then(Arc::get_mut) {
+            login.password_source = Some(Box::new(move || {
+                match read_settings().ok()?.credentials? {
+                    Credentials::Password { password, .. } => Some(password),
+                    Credentials::Token(_) => None,
+                }
+            }));
+        }
+        Ok(members)
     }
 
     /// If `enabled`, the configured endpoints are only asked for the member list, and calls go to the listed members.

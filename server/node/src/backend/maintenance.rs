@@ -21,7 +21,7 @@ use proto::{
     },
 };
 use state::{Error, Published, Reply, version};
-use succession::Fence;
+use succession::{Fence, history};
 use tokio::{
     sync::{mpsc, oneshot},
     time::{sleep, timeout},
@@ -84,12 +84,20 @@ async fn defragment(shared: Arc<Shared>) -> Result<(), Error> {
 }
 
 impl api::MaintenanceBackend for NodeBackend {
-    async fn alarm(&self, caller: &Caller, request: AlarmRequest) -> Result<AlarmResponse, Error> {
+    async fn alarm(
+        &self,
+        caller: &Caller,
+        mut request: AlarmRequest,
+    ) -> Result<AlarmResponse, Error> {
         // `etcdctl alarm disarm` would otherwise let two sites write.
         if request.action() != AlarmAction::Get
             && Fence::of_alarm(request.alarm, request.member_id).is_some()
         {
             return Err(Error::FenceIsNoAlarm);
+        }
+        // Only members name the history. A list does not depend on this field.
+        if history::id_in(&request).is_some() {
+            request.member_id = 0;
         }
         let proposal = InternalRaftRequest {
             alarm: Some(request),

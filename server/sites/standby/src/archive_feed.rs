@@ -3,89 +3,133 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
-use archive::{Archive, History, LogName, plan};
+use archive::{Archive, Heartbeat, HeartbeatObject, History, LogName, plan};
+use process::format_error;
 use proto::cairnpb::{LogObject, Position};
 use state::journal::position;
 
 use crate::{
     Standby,
-    feed::{Next, replaced_error},
+    feed::{Next, describe_other_history, replaced_error},
+    now,
     remote::within_timeout,
     standby::Interruption,
 };
 
-/// How long a history is followed before the member looks for a newer one.
-const HISTORY_LIFETIME: Duration = Duration::from_secs(30);
+/// How long a history is followed before the member looks for a newer one: while all is well, and otherwise.
+const HISTORY_LIFETIME: Duration = Duration::from_secs(600);
+const DOUBTFUL_HISTORY_LIFETIME: Duration = Duration::from_secs(30);
+/// The time between two polls while no object is expected. Each request is billed, and a heartbeat comes every 5 seconds.
+const IDLE_INTERVAL: Duration = Duration::from_secs(6);
+/// An archiver collects entries for at most this long, and needs about this long for their times and the upload.
+const MAX_OBJECT_MILLIS: i64 = 8000;
+const UPLOAD_MILLIS: i64 = 1500;
+
+/// The last poll, and when the next one is due.
+#[derive(Default)]
+pub(crate) struct Polls {
+    cursor: Option<Cursor>,
+    last: Option<(Result<Next, String>, Instant)>,
+}
 
 /// Where the next log objects are listed.
 pub(crate) struct Cursor {
     history: History,
-    /// No object that begins before this entry has entries after the log's end.
-    offset: u64,
+    /// No object that begins before this entry has entries after the log's end. `None` before the first listing.
+    offset: Option<u64>,
     chosen_at: Instant,
+    heartbeat: HeartbeatObject,
     /// The time in the last heartbeat.
     last_beat: Option<i64>,
+    /// When a poll last found new entries, or a new heartbeat without any.
+    confirmed_at: Instant,
+    /// The time until the next poll.
+    pause: Duration,
 }
 
 impl Standby {
+    /// Polls the archive if it can have news, and otherwise repeats the last result.
+    pub(crate) async fn poll_archive_when_due(
+        &self,
+        polls: &mut Polls,
+    ) -> Result<Next, Interruption> {
+        if let Some((result, due)) = &polls.last
+            && Instant::now() < *due
+            && !self.is_held()
+        {
+            return Ok(result.clone().map_err(anyhow::Error::msg)?);
+        }
+        let polled = self.poll_archive(&mut polls.cursor).await;
+        let (result, pause) = match &polled {
+            Ok(next) => (Ok(*next), polls.cursor.as_ref().map(|cursor| cursor.pause)),
+            Err(Interruption::Retry(error) | Interruption::Fatal(error)) => {
+                (Err(format_error(error)), None)
+            }
+        };
+        polls.last = Some((result, Instant::now() + pause.unwrap_or(IDLE_INTERVAL)));
+        polled
+    }
+
     /// Appends all archived entries that continue the log.
     pub(crate) async fn poll_archive(
         &self,
         cursor: &mut Option<Cursor>,
     ) -> Result<Next, Interruption> {
         let archive = self.remote.archive().await?;
-        let cursor = match cursor {
-            Some(cursor) if cursor.chosen_at.elapsed() < HISTORY_LIFETIME => cursor,
-            _ => {
-                let history = self.choose_history(archive).await?;
-                let earlier = cursor
-                    .as_ref()
-                    .filter(|cursor| cursor.history.id == history.id);
-                let (offset, last_beat) =
-                    earlier.map_or((0, None), |cursor| (cursor.offset, cursor.last_beat));
-                cursor.insert(Cursor {
-                    history,
-                    offset,
-                    chosen_at: Instant::now(),
-                    last_beat,
-                })
-            }
-        };
-
+        let cursor = self.renew_cursor(&archive, cursor).await?;
         // The heartbeat is read first, so that a listing never looks late beside it.
-        let heartbeat = within_timeout(archive.heartbeat(&cursor.history.cluster_id)).await?;
-        let logs = archive
-            .list_logs_from(cursor.history.id, cursor.offset)
-            .await;
+        let heartbeat = archive.heartbeat(&cursor.history.cluster_id, &mut cursor.heartbeat);
+        let heartbeat = within_timeout(heartbeat).await?;
+        let time = heartbeat.as_ref().map(|beat| beat.time);
+        let is_beating =
+            std::mem::replace(&mut cursor.last_beat, time).is_some_and(|last| Some(last) != time);
+
+        let earlier_end = self.log.extent().last_index();
+        let is_idle = is_beating
+            && heartbeat
+                .as_ref()
+                .is_some_and(|beat| beat.index == earlier_end);
+        let logs = match cursor.offset {
+            _ if is_idle => Ok(Vec::new()),
+            Some(offset) => archive.list_logs_from(cursor.history.id, offset).await,
+            None => archive.list_logs_around(&cursor.history, earlier_end).await,
+        };
         let logs = logs.map_err(anyhow::Error::from)?;
-        let is_damaged = self.append_objects(archive, &cursor.history, &logs).await?;
+        let is_damaged = self
+            .append_objects(&archive, &cursor.history, &logs)
+            .await?;
         let end = self.log.extent().last_index();
+        if logs
+            .iter()
+            .any(|log| Some(log.last) == self.log.extent().end)
+        {
+            self.adopt_histories(&cursor.history.lineage)?;
+        }
         let is_needed = |log: &&LogName| log.last.index > end;
         let first_needed = logs.iter().find(is_needed).or(logs.last());
-        cursor.offset = first_needed.map_or(cursor.offset, |log| log.before.index.min(end));
+        cursor.offset = first_needed
+            .map(|log| log.before.index.min(end))
+            .or(cursor.offset);
 
         if let Some(heartbeat) = &heartbeat {
-            let delay = self.delay_millis();
-            let mut progress = self.progress.lock();
-            // A mark beyond the log would hide those of the objects that are still to come.
-            if heartbeat.index <= end {
-                progress.times.add(heartbeat.index, heartbeat.time, delay);
-            }
-            progress.primary_index = heartbeat.index;
-            progress.archived_hash = heartbeat.hash;
-            if cursor
-                .last_beat
-                .replace(heartbeat.time)
-                .is_some_and(|last| last != heartbeat.time)
-            {
-                progress.last_contact = Some(Instant::now());
-            }
+            self.take_heartbeat(heartbeat, is_beating)?;
         }
+        if is_idle || end > earlier_end {
+            cursor.confirmed_at = Instant::now();
+        }
+        let is_missing = heartbeat.is_some_and(|heartbeat| heartbeat.index > end);
+        cursor.pause = match logs.last() {
+            Some(last) if end > earlier_end => time_until_next(last),
+            _ if is_missing && cursor.confirmed_at.elapsed() < DOUBTFUL_HISTORY_LIFETIME => {
+                Duration::ZERO
+            }
+            _ => IDLE_INTERVAL,
+        };
         // Objects are uploaded in order, so a later one shows that the next will not come.
         Ok(
             if is_damaged || logs.iter().any(|log| log.before.index > end) {
                 Next::Lost
-            } else if heartbeat.is_some_and(|heartbeat| heartbeat.index > end) {
+            } else if is_missing {
                 Next::Missing
             } else {
                 Next::Unknown
@@ -93,14 +137,69 @@ impl Standby {
         )
     }
 
+    async fn renew_cursor<'a>(
+        &self,
+        archive: &Archive,
+        slot: &'a mut Option<Cursor>,
+    ) -> Result<&'a mut Cursor, Interruption> {
+        let is_valid = |cursor: &mut Cursor| {
+            cursor.chosen_at.elapsed() < HISTORY_LIFETIME
+                && cursor.confirmed_at.max(cursor.chosen_at).elapsed() < DOUBTFUL_HISTORY_LIFETIME
+        };
+        if let Some(cursor) = slot.take_if(is_valid) {
+            return Ok(slot.insert(cursor));
+        }
+        let history = self.choose_history(archive).await?;
+        let chosen_at = Instant::now();
+        let cursor = match slot.take().filter(|cursor| cursor.history.id == history.id) {
+            Some(earlier) => Cursor {
+                history,
+                chosen_at,
+                ..earlier
+            },
+            None => Cursor {
+                history,
+                offset: None,
+                chosen_at,
+                heartbeat: HeartbeatObject::default(),
+                last_beat: None,
+                confirmed_at: chosen_at,
+                pause: Duration::ZERO,
+            },
+        };
+        Ok(slot.insert(cursor))
+    }
+
+    fn take_heartbeat(&self, heartbeat: &Heartbeat, is_new: bool) -> anyhow::Result<()> {
+        // A restored primary writes to the same object, and its indexes say nothing about this copy.
+        self.note_revision(heartbeat.revision)?;
+        self.check_history(&heartbeat.lineage, self.applied(), "the archive")?;
+
+        let mut progress = self.progress.lock();
+        // A mark beyond the log would hide those of the objects that are still to come.
+        if heartbeat.index <= self.log.extent().last_index() {
+            progress
+                .times
+                .add(heartbeat.index, heartbeat.time, self.delay_millis());
+        }
+        progress.primary_index = heartbeat.index;
+        progress.archived_hash = heartbeat.hash;
+        if is_new {
+            progress.last_contact = Some(Instant::now());
+        }
+        Ok(())
+    }
+
     /// The newest history, which must be one of the followed cluster.
     pub(crate) async fn choose_history(&self, archive: &Archive) -> Result<History, Interruption> {
         let mut histories = within_timeout(archive.list_histories()).await?;
         let newest = histories.pop().context("the archive has no backup yet")?;
         archive.check_key(&newest).map_err(anyhow::Error::from)?;
-        let heartbeat = within_timeout(archive.heartbeat(&newest.cluster_id))
-            .await?
-            .unwrap_or_default();
+        let heartbeat =
+            within_timeout(archive.heartbeat(&newest.cluster_id, &mut HeartbeatObject::default()))
+                .await?
+                .unwrap_or_default();
+        self.note_revision(heartbeat.revision)?;
 
         // After a promotion the archive lags behind: its newest history is still that of an ancestor.
         let own = self.status().await.map_err(Interruption::Fatal)?;
@@ -114,7 +213,12 @@ impl Standby {
         }
         self.check_source(&newest.cluster_id, &heartbeat.forks)
             .await?;
-        match within_timeout(archive.successor(&newest.cluster_id)).await? {
+        // Whether a recovery has kept all entries of the copy shows when they are compared.
+        let first_index = 1;
+        self.check_history(&newest.lineage, first_index, "the archive")?;
+        let claim = within_timeout(archive.successor(&newest.cluster_id)).await?;
+        self.note_successor(claim.as_slice()).await?;
+        match claim {
             // The old primary may have archived writes that the new one lacks.
             Some(fork) if fork.site != self.config.site.name => Err(replaced_error(&fork).into()),
             _ => Ok(newest),
@@ -135,12 +239,7 @@ impl Standby {
                 read => read.map_err(anyhow::Error::from)?,
             };
             if position_in(&object, end.index) != Some(end) {
-                return Err(anyhow!(
-                    "the archive has another entry {} than this copy: the primary was restored, or created again. If \
-                     its data is the right one, 'cairn standby rejoin' replaces the copy",
-                    end.index
-                )
-                .into());
+                return Err(anyhow!(describe_other_history("the archive")).into());
             }
             self.take_entries(object.entries, &object.moments).await?;
             self.progress.lock().last_contact = Some(Instant::now());
@@ -148,6 +247,17 @@ impl Standby {
         }
         Ok(false)
     }
+}
+
+/// How long the object after this one takes, if the writes go on as they were. A wrong clock adds at most one object's time.
+fn time_until_next(last: &LogName) -> Duration {
+    let period = last
+        .until
+        .saturating_sub(last.since)
+        .clamp(0, MAX_OBJECT_MILLIS)
+        + UPLOAD_MILLIS;
+    let age = now().saturating_sub(last.until).clamp(0, period);
+    Duration::from_millis(period.abs_diff(age))
 }
 
 /// The position of the entry at `index`, if a log object has that entry or follows it.

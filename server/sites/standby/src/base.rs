@@ -102,9 +102,10 @@ impl Standby {
 
     async fn load_from_archive(&self) -> Result<(), Interruption> {
         let archive = self.remote.archive().await?;
-        let history = self.choose_history(archive).await?;
+        let history = self.choose_history(&archive).await?;
+        self.check_replacement(&history.lineage, "the archive")?;
         let listing = archive
-            .list(history)
+            .list_for(history, Some(plan::Target::Newest))
             .await
             .map_err(anyhow::Error::from)?
             .intact();

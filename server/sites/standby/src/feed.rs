@@ -5,25 +5,28 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, ensure};
 use client::{JournalStream, Member, describe_status};
 use process::format_error;
 use proto::{
-    cairnpb::{FollowResponse, Fork, Moment, Position, SiteRole, SiteStatus},
+    cairnpb::{FollowResponse, Fork, History, Moment, Position, SiteRole, SiteStatus},
     raftpb::Entry,
 };
-use succession::fork::{Relation, find_successor, relate};
+use succession::{
+    fork::{Relation, find_successor, relate},
+    history,
+};
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 use tracing::info;
 
-use crate::{Record, Standby, archive_feed::Cursor, describe_with_digest, standby::Interruption};
+use crate::{Record, Standby, archive_feed::Polls, describe_with_digest, standby::Interruption};
 
 /// The names of the feeds.
 pub(crate) const JOURNAL: &str = "journal";
 pub(crate) const ARCHIVE: &str = "archive";
 
-/// The pause between two rounds in which the journal could not be read. It is also the interval of the archive's polls.
+/// The pause between two rounds in which the journal could not be read.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long the archive gets to show entries that the journal no longer has. An archiver uploads every ten seconds.
 const ARCHIVE_PATIENCE: Duration = Duration::from_secs(30);
@@ -45,7 +48,7 @@ pub(crate) enum Next {
 /// What the rounds remember.
 #[derive(Default)]
 struct Rounds {
-    cursor: Option<Cursor>,
+    polls: Polls,
     /// The log's end while entries are missing after it, and since when.
     stuck: Option<(u64, Instant)>,
 }
@@ -94,7 +97,7 @@ impl Standby {
         if next != Next::Lost && !primary.is_empty() {
             match self.open_journal(&primary, self.log.extent().end).await {
                 Ok(Some(journal)) => {
-                    rounds.cursor = None;
+                    rounds.polls = Polls::default();
                     let Err(error) = self.follow_journal(journal).await;
                     self.progress.lock().feed = "";
                     return Err(error);
@@ -105,7 +108,7 @@ impl Standby {
             }
         }
         if next != Next::Lost && self.remote.has_archive() {
-            let polled = self.poll_archive(&mut rounds.cursor).await;
+            let polled = self.poll_archive_when_due(&mut rounds.polls).await;
             self.progress.lock().feed = if polled.is_ok() { ARCHIVE } else { "" };
             match polled {
                 Ok(archived) => next = next.max(archived),
@@ -121,7 +124,7 @@ impl Standby {
                 .stuck
                 .is_some_and(|(_, since)| since.elapsed() > ARCHIVE_PATIENCE)
         {
-            rounds.cursor = None;
+            rounds.polls = Polls::default();
             match self.load_base(&primary).await {
                 Ok(()) => return Ok(()),
                 Err(error) => note(error)?,
@@ -204,7 +207,7 @@ impl Standby {
 
         let described = describe_with_digest(&self.config, source.clone(), self.host.state()).await;
         let (own, digest) = described.map_err(Interruption::Fatal)?;
-        let members = self.stored_members();
+        let members = self.following().members;
         let successor = find_successor(&own, forks).map(|fork| (fork, relate(&own, digest, fork)));
         let keep_data = false;
         let record = match successor {
@@ -255,16 +258,37 @@ impl Standby {
                 status.term >= own.applied.term && status.revision >= own.view.revision();
             match members.open_journal_at(member, after).await {
                 Ok(journal) if format!("{:x}", journal.opened.cluster_id) == self.source() => {
-                    self.update_record(|following| following.min_lease_ttl = journal.opened.min_lease_ttl)?;
+                    // Only an entry with data identifies a log.
+                    let is_proven = after.is_some_and(|after| after.checksum != 0);
+                    let histories = &journal.opened.histories;
+                    match after {
+                        None => self.check_replacement(histories, &member.endpoint)?,
+                        Some(_) if is_proven => {}
+                        Some(after) => {
+                            self.check_history(histories, after.index, &member.endpoint)?
+                        }
+                    }
+                    self.adopt_histories(histories)?;
+                    self.update_record(|following| {
+                        following.min_lease_ttl = journal.opened.min_lease_ttl;
+                        following.has_diverged &= !is_proven;
+                    })?;
                     return Ok(Some(journal));
                 }
-                Ok(_) => errors.push(format!("{} leads to more than one cluster", member.endpoint)),
-                Err(error) if error.code() == Code::OutOfRange && may_continue => {}
-                Err(error) if matches!(error.code(), Code::OutOfRange | Code::FailedPrecondition) => errors.push(format!(
-                    "{} has another history than this copy: it was restored, or created again. If its data is the right \
-                     one, 'cairn standby rejoin' replaces the copy",
+                Ok(_) => errors.push(format!(
+                    "{} leads to more than one cluster",
                     member.endpoint
                 )),
+                Err(error) if error.code() == Code::OutOfRange && may_continue => {}
+                Err(error)
+                    if matches!(error.code(), Code::OutOfRange | Code::FailedPrecondition) =>
+                {
+                    // A member that only lags may have a lower revision too.
+                    if error.code() == Code::FailedPrecondition {
+                        self.update_record(|following| following.has_diverged = true)?;
+                    }
+                    errors.push(describe_other_history(&member.endpoint));
+                }
                 Err(error) => errors.push(describe_status(member, &error)),
             }
         }
@@ -273,6 +297,59 @@ impl Standby {
             return Err(anyhow!(errors.join("; ")).into());
         }
         Ok(None)
+    }
+
+    /// The history of the copy, after its ancestors.
+    pub(crate) fn histories(&self) -> Vec<History> {
+        let own = self.host.state().histories.to_vec();
+        if own.is_empty() {
+            self.following().histories
+        } else {
+            own
+        }
+    }
+
+    /// Gives a copy without an identity that of the feed that continues it.
+    pub(crate) fn adopt_histories(&self, histories: &[History]) -> anyhow::Result<()> {
+        if self.applied() > 0 && history::ids(&self.histories()).is_empty() {
+            self.remember(|following| following.histories = histories.to_vec())?;
+        }
+        Ok(())
+    }
+
+    /// Fails if `source` is known to lack the copy's entries up to `index`.
+    pub(crate) fn check_history(
+        &self,
+        histories: &[History],
+        index: u64,
+        source: &str,
+    ) -> anyhow::Result<()> {
+        let continues = history::continues(histories, &self.histories(), index);
+        ensure!(continues != Some(false), describe_other_history(source));
+        Ok(())
+    }
+
+    /// Fails unless a base from `source` has all that the copy has.
+    pub(crate) fn check_replacement(
+        &self,
+        histories: &[History],
+        source: &str,
+    ) -> anyhow::Result<()> {
+        let last = self.applied().max(self.log.extent().last_index());
+        self.check_history(histories, last, source)?;
+        ensure!(
+            !self.following().has_diverged,
+            describe_other_history(source)
+        );
+        // The ID of a promoted cluster does not come from flags, so it is proof by itself.
+        let own = self.histories();
+        ensure!(
+            history::may_replace(histories, &own, last)
+                || history::ids(&own).contains(&self.source()),
+            "{source} does not say which history it has, so this member keeps its copy. Upgrade the primary and its \
+             archiver, or run 'cairn standby rejoin'"
+        );
+        Ok(())
     }
 
     /// Appends the entries of a journal until it fails.
@@ -384,5 +461,12 @@ pub(crate) fn replaced_error(fork: &Fork) -> anyhow::Error {
     anyhow!(
         "site {} has replaced the cluster that this member follows. If that is another site, give its endpoints and archive",
         fork.site
+    )
+}
+
+pub(crate) fn describe_other_history(source: &str) -> String {
+    format!(
+        "{source} has another history than this copy: the primary was restored, or created again. If its data is the right \
+         one, 'cairn standby rejoin' replaces the copy. Otherwise 'cairn standby promote --abandon' serves the copy"
     )
 }

@@ -10,7 +10,7 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use axum::{
-    Router,
+    Json, Router,
     body::Bytes,
     extract::State,
     http::StatusCode,
@@ -29,13 +29,15 @@ use tokio::{
 use tracing::warn;
 
 use crate::{
-    Record, Standby, describe_with_digest,
-    record::Following,
-    role::new_cluster,
-    standby::{Control, Interruption},
+    Record, Standby, describe_with_digest, find_migration_fence, record::Following,
+    role::new_cluster, standby::Control,
 };
 
 const PATH: &str = "/cairn/standby";
+/// On the peer port of a member with any role, a GET of this path returns JSON with its `status`.
+pub const REPORT_PATH: &str = "/cairn/site";
+/// A member that needs longer to answer counts as down.
+pub(crate) const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// An attempt ends after this time without a request, because the member that led it has stopped.
 pub(crate) const HOLD_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -78,6 +80,14 @@ pub(crate) struct Report {
     /// The digest of the state, once the member has stopped at it.
     pub digest: Option<u32>,
     pub warnings: Vec<String>,
+    /// The members that it would form a cluster with, and those in its flag.
+    pub members: Vec<FirstMember>,
+    pub initial_cluster: Vec<FirstMember>,
+    /// Why a cluster with it would accept no writes.
+    pub refusal: Option<String>,
+    pub has_migration_fence: bool,
+    /// `None` from a release before 0.2.5.
+    pub record: Option<Following>,
 }
 
 /// A member's part in an attempt.
@@ -124,11 +134,19 @@ impl Standby {
             let served = served.await.unwrap_or_else(|panic| Err(panic.into()));
             served.map_err(|error| (StatusCode::CONFLICT, format_error(&error)))
         };
+        let report = async |State(standby): State<Arc<Self>>| {
+            let status = standby
+                .status()
+                .await
+                .map_err(|_| StatusCode::INTERNAL_SERVER_ERROR);
+            status.map(|status| Json(standby.report_with(status)))
+        };
         // The operator asks each port for this, to see which certificates it accepts.
         let version = json!({ "etcdserver": state::version::SERVER.to_string(), "etcdcluster": "not_decided" });
         Router::new()
             .route("/version", get(version.to_string()))
             .route(PATH, post(serve))
+            .route(REPORT_PATH, get(report))
             .with_state(Arc::clone(self))
     }
 
@@ -142,7 +160,7 @@ impl Standby {
             Request::Drain(attempt, goal) => self.begin_drain(attempt, goal)?,
             Request::Release(attempt) => {
                 self.release(attempt).await?;
-                self.update_stop(|following| {
+                self.remember(|following| {
                     _ = following.stopped_by.take_if(|(by, _)| *by == attempt)
                 })?;
             }
@@ -164,12 +182,21 @@ impl Standby {
             .and_then(|hold| hold.drained.clone());
         let report = match drained {
             Some(report) => report,
-            None => Report {
-                status: self.status().await?,
-                ..Report::default()
-            },
+            None => self.report_with(self.status().await?),
         };
         Ok(serde_json::to_vec(&report)?)
+    }
+
+    fn report_with(&self, status: SiteStatus) -> Report {
+        Report {
+            status,
+            members: self.members(),
+            initial_cluster: self.initial_cluster(),
+            refusal: self.find_refusal(),
+            has_migration_fence: find_migration_fence(&self.host.state()).is_some(),
+            record: Some(self.following()),
+            ..Report::default()
+        }
     }
 
     fn reserve(self: &Arc<Self>, attempt: u64, members: &[FirstMember]) -> anyhow::Result<()> {
@@ -270,21 +297,17 @@ impl Standby {
         let (status, digest) = self.stop_following().await?;
 
         // The report lets another member be promoted. After a crash, this one must still object to `cancel`.
-        self.update_stop(|following| {
+        self.remember(|following| {
+            following.was_stopped = true;
             if !status.token.is_empty() && !following.is_stopped_at(&status.token) {
                 following.stopped_by = Some((attempt, status.token.clone()));
             }
         })?;
         Ok(Report {
-            status,
             digest: Some(digest),
             warnings,
+            ..self.report_with(status)
         })
-    }
-
-    fn update_stop(&self, change: impl FnOnce(&mut Following)) -> anyhow::Result<()> {
-        self.update_record(change)
-            .map_err(|(Interruption::Retry(error) | Interruption::Fatal(error))| error)
     }
 
     async fn catch_up(&self, index: u64, urls: &[String]) -> anyhow::Result<()> {

@@ -11,12 +11,14 @@
 //!
 //! Start reading at [`Standby::run`]. `feed.rs` chooses between the journal, `archive_feed.rs` and `base.rs`, and all
 //! append to `log.rs`. `promote.rs` leads a promotion, and `hold.rs` is each member's part in it. A role changes by a
-//! restart: the running member writes `record.rs`, and `role.rs` completes the change.
+//! restart: the running member writes `record.rs`, and `role.rs` completes the change. `check.rs` finds what would
+//! stop a promotion.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod archive_feed;
 mod base;
+mod check;
 mod compare;
 mod feed;
 mod hold;
@@ -30,13 +32,13 @@ mod standby;
 mod status;
 mod times;
 
-pub use hold::announce;
+pub use hold::{REPORT_PATH, announce};
 pub use log::Log;
 pub use record::Record;
 pub use remote::Remote;
-pub use role::{Role, prepare};
+pub use role::{Role, is_empty_beside_primary, prepare};
 pub use standby::{Host, Standby};
-pub use status::{describe, describe_with_digest};
+pub use status::{describe, describe_with_digest, find_migration_fence};
 
 type State = state::Published<engine::RocksSnapshot>;
 

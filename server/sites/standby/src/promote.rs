@@ -8,6 +8,8 @@
 //!
 //! If it stops before step 5, the promotion can be repeated. Afterwards the first member tells the others itself.
 
+mod refusals;
+
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
@@ -17,7 +19,7 @@ use process::format_error;
 use proto::cairnpb::{
     FirstMember, Fork, Promote, SiteChanged, SiteRole, Unfence, promote::Way, site_change::Change,
 };
-use succession::{Fence, Token, fork::is_same_standby};
+use succession::{Fence, Token, fork::find_successor, history};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 use tracing::{info, warn};
@@ -25,15 +27,13 @@ use tracing::{info, warn};
 use crate::{
     Standby,
     feed::JOURNAL,
-    hold::{self, Goal, HOLD_TIMEOUT, POLL_INTERVAL, Report, Request},
-    remote::within_timeout,
+    hold::{self, Goal, HOLD_TIMEOUT, PEER_TIMEOUT, POLL_INTERVAL, Report, Request},
+    remote::{WITHOUT_CLAIM_HINT, within_timeout},
     role::new_cluster,
 };
 
 /// Maximum number of members of a new cluster.
 const MAX_MEMBERS: usize = 15;
-/// A member that needs longer to answer counts as down.
-const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A switchover needs members that lag less. An idle primary confirms its last entry once a second.
 const MAX_SWITCHOVER_LAG_MILLIS: i64 = 3000;
 /// How long members get for the last entries: in a switchover, whose fence is then lifted, and otherwise.
@@ -43,8 +43,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
 const VOID_TOKEN: &str =
     "the primary has accepted writes again, so its token is void. Demote it again";
-const WITHOUT_CLAIM_HINT: &str =
-    "If the archive is gone, and you know that no other standby is promoted, add --without-claim";
 
 /// The outcome of a request for the primary's fence.
 enum Fencing {
@@ -68,6 +66,10 @@ struct Attempt<'a> {
     /// Why the others do not.
     absences: Vec<String>,
     claims: bool,
+    /// Whether the user has said that no other standby is promoted.
+    ignores_successors: bool,
+    /// The first revision of a successor that is ignored.
+    used_revision: i64,
     /// Whether a failure must lift the primary's fence.
     owns_fence: bool,
     /// Whether it has reached the claim. A failure then neither lifts the fence nor releases the members.
@@ -110,6 +112,8 @@ impl Standby {
             reserved: Vec::new(),
             absences: Vec::new(),
             claims: self.remote.has_archive() && !request.without_claim,
+            ignores_successors: request.without_claim && matches!(way, Way::Abandon(_)),
+            used_revision: 0,
             owns_fence: false,
             is_committing: false,
             warnings: Vec::new(),
@@ -164,11 +168,23 @@ impl Standby {
 
 impl Attempt<'_> {
     async fn run(&mut self, way: &Way, is_own_list: bool) -> anyhow::Result<Fork> {
-        let earlier_claim = self.read_claim().await?;
-        self.reserve(is_own_list).await?;
+        let earlier_claim = self.check_archive().await?;
+        let own_list = self.standby.members();
+        let (others, reserved) = join(
+            self.standby.check_not_promoted(&own_list),
+            self.reserve(is_own_list),
+        )
+        .await;
+        others.and(reserved)?;
         let is_forced = matches!(way, Way::Abandon(_));
+        self.check_room(is_forced).await?;
+        self.check_histories()?;
+        self.check_successors()?;
+        self.check_migration_fence()?;
+
         match way {
             Way::Token(token) => {
+                self.check_token_before_delay_ends(token.trim()).await?;
                 self.drain_to_token(token.trim(), DRAIN_TIMEOUT).await?;
                 self.check_still_fenced().await?;
             }
@@ -192,16 +208,20 @@ impl Attempt<'_> {
             Way::Abandon(_) => self.drain_rest().await?,
         }
 
+        // The fence may have been among the last entries.
+        self.check_migration_fence()?;
         let (first, mut fork) = self.choose_fork(is_forced)?;
         // The old primary may have acted on the claim of an interrupted attempt, so that fork is kept if possible.
         if let Some(earlier) = earlier_claim
+            .clone()
             .filter(|earlier| earlier.members == fork.members && earlier.is_forced >= is_forced)
             && (earlier.revision, earlier.digest) == (fork.revision, fork.digest)
+            && earlier.used_revision >= fork.used_revision
         {
             fork = earlier;
         }
         self.is_committing = true;
-        self.claim(&fork).await?;
+        self.claim(&fork, earlier_claim.as_ref()).await?;
         failpoint::SITE_AFTER_CLAIM.hit();
 
         // This process ends soon after its own request, so that is the last one unless only it has the state.
@@ -226,7 +246,7 @@ impl Attempt<'_> {
         self.warnings.extend(
             self.absences
                 .iter()
-                .map(|absence| format!("{absence}. It joins when it is back")),
+                .map(|absence| format!("{absence}. It joins when it is back as a standby")),
         );
         Ok(fork)
     }
@@ -354,6 +374,17 @@ impl Attempt<'_> {
     async fn fence(&mut self) -> anyhow::Result<Fencing> {
         let standby = self.standby;
         let answers = standby.remote.ask().await;
+        let own = standby.status().await?;
+        for (_, other) in &answers.statuses {
+            ensure!(
+                other.role() != SiteRole::Primary
+                    || !other.has_leader
+                    || find_successor(&own, &other.forks).is_none(),
+                "site {} has replaced the primary, and serves. Run 'cairn standby rejoin' here, or stop that site first",
+                other.site
+            );
+        }
+
         let primary = standby.members_of_source(answers.statuses);
         let (Some(members), Some((member, status))) = (&standby.remote.members, primary.first())
         else {
@@ -364,6 +395,10 @@ impl Attempt<'_> {
         };
         if !status.has_leader {
             return Ok(Fencing::Failed("the primary has no leader".to_owned()));
+        }
+
+        if self.ignores_successors && status.role() == SiteRole::Superseded {
+            return Ok(Fencing::Raised(status.token.clone()));
         }
 
         // A call that times out may still take effect.
@@ -551,6 +586,12 @@ impl Attempt<'_> {
             digest: digest.unwrap_or_default(),
             is_forced,
             current_at: times.max().unwrap_or_default(),
+            source_history: history::ids(&status.histories).to_vec(),
+            used_revision: if is_forced {
+                self.used_revision_above(status.revision)?
+            } else {
+                0
+            },
             ..self.blank_fork()
         };
         fork.cluster_id = format!("{:x}", new_cluster(&fork, own_name)?.0.cluster_id);
@@ -562,24 +603,7 @@ impl Attempt<'_> {
         Ok((member.clone(), fork))
     }
 
-    /// The claim of an earlier attempt of this standby. That of another one is an error.
-    async fn read_claim(&self) -> anyhow::Result<Option<Fork>> {
-        if !self.claims {
-            return Ok(None);
-        }
-        let read = async {
-            within_timeout(self.standby.remote.archive().await?.successor(&self.source)).await
-        };
-        let claim = read.await.map_err(|error| {
-            anyhow!(
-                "the primary's archive cannot be read: {}. {WITHOUT_CLAIM_HINT}",
-                format_error(&error)
-            )
-        })?;
-        claim.map(|claim| self.check_winner(claim)).transpose()
-    }
-
-    async fn claim(&mut self, fork: &Fork) -> anyhow::Result<()> {
+    async fn claim(&mut self, fork: &Fork, earlier: Option<&Fork>) -> anyhow::Result<()> {
         if !self.claims {
             if fork.is_forced {
                 self.warnings.push(
@@ -595,21 +619,11 @@ impl Attempt<'_> {
         let claim = claim.map_err(|error| {
             anyhow!("the succession could not be claimed in the primary's archive: {}. Try again. {WITHOUT_CLAIM_HINT}", format_error(&error))
         })?;
-        if !claim.is_exclusive {
-            self.warnings.push("the archive's store has no conditional writes: check that no other standby is promoted".to_owned());
-        }
-        self.check_winner(claim.winner)?;
-        polled
-    }
-
-    fn check_winner(&self, winner: Fork) -> anyhow::Result<Fork> {
         ensure!(
-            is_same_standby(&winner, &self.blank_fork()),
-            "site {} has claimed the succession of cluster {} already. Make this standby follow that site",
-            winner.site,
-            self.source
+            claim == *fork || Some(&claim) == earlier,
+            refusals::describe_rival(&claim, fork)
         );
-        Ok(winner)
+        polled
     }
 
     /// Lifts the fence of this attempt, and lets the members follow again. Returns `error` with the outcome.
@@ -633,7 +647,17 @@ impl Attempt<'_> {
             let primary = self
                 .standby
                 .members_of_source(self.standby.remote.ask().await.statuses);
+            let own_fence = Fence::for_site(&self.standby.config.site.name);
             let is_lifted = match primary.first() {
+                // The request has timed out, and another site was faster.
+                Some((_, status))
+                    if status
+                        .token
+                        .parse::<Token>()
+                        .is_ok_and(|token| token.fence != own_fence) =>
+                {
+                    false
+                }
                 Some((member, _)) => members
                     .change_site(member, Change::Unfence(Unfence { force: true }))
                     .await

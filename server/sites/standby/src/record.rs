@@ -4,8 +4,9 @@ use std::path::Path;
 
 use anyhow::Context;
 use datadir::{create_private_folder, failure::Damaged, read_small_file, write_synced};
-use proto::cairnpb::{FirstMember, Fork};
+use proto::cairnpb::{FirstMember, Fork, History};
 use serde::{Deserialize, Serialize};
+use succession::fork::first_revision;
 
 /// The file's name. It is beside the folder `member`, because some changes remove that.
 const RECORD_FILE: &str = "cairn-site.json";
@@ -34,6 +35,8 @@ pub enum Record {
     },
     /// Its data becomes that of a standby of this fork. The members are those of its own site.
     Demoting(Fork, Vec<FirstMember>),
+    /// Its superseded data becomes that of a standby, which follows nothing and waits for its promotion.
+    Returning(Following),
     /// Its data is removed, and it becomes an empty standby.
     Clearing {
         /// Whether the data is only renamed.
@@ -57,6 +60,16 @@ pub struct Following {
     pub(crate) members: Vec<FirstMember>,
     /// The first attempt to promote that has stopped it at a token and was not given up, with that token.
     pub(crate) stopped_by: Option<(u64, String)>,
+    /// Whether any attempt has stopped it. A member that has lost its disk since then may have served as a primary.
+    pub(crate) was_stopped: bool,
+    /// Whether the cluster has shown another log than the copy's. After a truncation, that could pass for a gap.
+    pub(crate) has_diverged: bool,
+    /// The identity of the copy if its state has none, because an earlier release has applied the naming entry.
+    pub(crate) histories: Vec<History>,
+    /// A revision far above the copy's that was seen at the other site, or 0.
+    pub(crate) used_revision: i64,
+    /// A promotion that is known to have replaced the cluster, or to have claimed that.
+    pub(crate) successor: Option<Fork>,
 }
 
 impl Following {
@@ -71,6 +84,17 @@ impl Record {
     /// The record of a new standby.
     pub fn new_standby() -> Self {
         Self::Standby(Following::default())
+    }
+
+    /// The record of a superseded member that is to replace its own successor.
+    pub fn returning(successor: &Fork, members: Vec<FirstMember>) -> Self {
+        Self::Returning(Following {
+            source: successor.cluster_id.clone(),
+            members,
+            has_diverged: true,
+            used_revision: first_revision(successor),
+            ..Following::default()
+        })
     }
 
     /// Reads the record of a data directory.

@@ -1,23 +1,40 @@
 //! The other site: its members and its archive.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
-use anyhow::{Context, anyhow};
-use archive::{Archive, Key, Keys, Location, Variables};
+use anyhow::{Context, anyhow, ensure};
+use archive::{Archive, HeartbeatObject, History, Key, Keys, Location, Variables};
 use client::{Members, SiteStatuses};
 use config::Site;
+use parking_lot::Mutex;
+use process::format_error;
+use proto::cairnpb::{Fork, SiteRole, site_change::Change};
+use succession::fork::find_successor;
 use tokio::{sync::OnceCell, time::timeout};
 
 /// The timeout of a question to the other site. A forced promotion waits for it when that site is gone.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout of a short request to the archive, which would otherwise be retried for minutes.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// An archiver whose heartbeat is younger counts as running.
+const RECENT_MILLIS: i64 = 60_000;
+pub(crate) const WITHOUT_CLAIM_HINT: &str =
+    "If the archive is gone, and you know that no other standby is promoted, add --without-claim";
+
+/// What a claim of the succession would meet.
+pub(crate) struct ClaimCheck {
+    /// The claim that is there.
+    pub earlier: Option<Fork>,
+    /// Whether the store refuses a second claim.
+    pub is_exclusive: bool,
+}
 
 /// The ways to the other site.
 pub struct Remote {
     pub(crate) members: Option<Members>,
     location: Option<Location>,
-    keys: Keys,
+    /// Each key file, with the key that it had when it was last readable.
+    keys: Mutex<Vec<(PathBuf, Key)>>,
     archive: OnceCell<Archive>,
 }
 
@@ -27,19 +44,19 @@ impl Remote {
     /// # Errors
     /// A flag or a file that it names is unusable.
     pub fn new(site: &Site) -> anyhow::Result<Self> {
-        let connect = |remote| Members::new(&datadir::with_password(remote, "--cairn-remote")?);
-        let members = site.remote.as_ref().map(connect).transpose();
+        let connect = |remote| {
+            Members::with_changing_password(move || {
+                datadir::with_password(&remote, "--cairn-remote")
+            })
+        };
+        let members = site.remote.clone().map(connect).transpose();
         let location = site.archive.as_deref().map(str::parse).transpose();
-        let keys = site.archive_keys.iter().map(|path| Key::read(path));
+        let read = |path: &PathBuf| Key::read(path).map(|key| (path.clone(), key));
+        let keys: Result<_, _> = site.archive_keys.iter().map(read).collect();
         Ok(Self {
             members: members.context("--cairn-remote cannot be used")?,
             location: location.context("--cairn-remote-archive cannot be used")?,
-            keys: Keys {
-                former: keys
-                    .collect::<Result<_, _>>()
-                    .context("--cairn-remote-archive-key-file cannot be used")?,
-                ..Keys::default()
-            },
+            keys: Mutex::new(keys.context("--cairn-remote-archive-key-file cannot be used")?),
             archive: OnceCell::new(),
         })
     }
@@ -71,7 +88,7 @@ impl Remote {
         self.location.is_some()
     }
 
-    pub(crate) async fn archive(&self) -> anyhow::Result<&Archive> {
+    pub(crate) async fn archive(&self) -> anyhow::Result<Archive> {
         let location = self
             .location
             .as_ref()
@@ -84,11 +101,144 @@ impl Remote {
                 })
                 .collect();
             let create = false;
-            let archive = within_timeout(Archive::open(location, &variables, create)).await?;
-            anyhow::Ok(archive.with_keys(self.keys.clone()))
+            within_timeout(Archive::open(location, &variables, create)).await
         };
-        self.archive.get_or_try_init(open).await
+        let archive = self.archive.get_or_try_init(open).await?.clone();
+
+        // The files may have changed, or have gone with the other site.
+        let mut keys = Keys::default();
+        for (path, key) in self.keys.lock().iter_mut() {
+            if let Ok(current) = Key::read(path) {
+                *key = current;
+            }
+            keys.former.push(key.clone());
+        }
+        Ok(archive.with_keys(keys))
     }
+
+    /// Checks that the succession of a cluster could be claimed.
+    pub(crate) async fn check_claim(&self, cluster_id: &str) -> anyhow::Result<ClaimCheck> {
+        let unreadable = "the primary's archive cannot be read";
+        let archive = self.archive().await.context(unreadable)?;
+        Ok(ClaimCheck {
+            earlier: within_timeout(archive.successor(cluster_id))
+                .await
+                .context(unreadable)?,
+            is_exclusive: within_timeout(archive.try_claim())
+                .await
+                .context("a promotion must write to the primary's archive")?,
+        })
+    }
+
+    async fn newest_history(&self) -> Option<(Archive, History)> {
+        let archive = self.archive().await.ok()?;
+        let newest = within_timeout(archive.list_histories()).await.ok()?.pop()?;
+        Some((archive, newest))
+    }
+
+    /// Fences the members that one of `forks` has replaced. They may be unable to ask, as after a change of the password.
+    pub async fn supersede(&self, answers: &SiteStatuses, forks: &[Fork]) {
+        for (member, status) in &answers.statuses {
+            if status.role() == SiteRole::Primary
+                && let (Some(members), Some(fork)) = (&self.members, find_successor(status, forks))
+            {
+                // The caller's next round repeats it.
+                let _ = members
+                    .with_call_timeout(ASK_TIMEOUT)
+                    .change_site(member, Change::Supersede(fork.clone()))
+                    .await;
+            }
+        }
+    }
+
+    pub(crate) async fn has_recent_heartbeat(&self) -> bool {
+        let read = async {
+            let (archive, newest) = self.newest_history().await?;
+            within_timeout(archive.heartbeat(&newest.cluster_id, &mut HeartbeatObject::default()))
+                .await
+                .ok()?
+        };
+        read.await
+            .is_some_and(|beat| crate::now().saturating_sub(beat.time) < RECENT_MILLIS)
+    }
+
+    /// Checks that a member that gives up its data can get a new copy. `cluster_id` is that of the last known primary.
+    ///
+    /// # Errors
+    /// Its data may be the last that is left.
+    pub async fn check_rejoin(&self, cluster_id: &str, role: SiteRole) -> anyhow::Result<()> {
+        let answers = self.ask().await;
+        let has_source = if self.members.is_none() && role == SiteRole::Standby {
+            // A primary without a site name writes no heartbeat. A successor always has a name.
+            self.newest_history().await.is_some()
+        } else if answers.statuses.is_empty() {
+            self.has_recent_heartbeat().await
+        } else {
+            answers
+                .statuses
+                .iter()
+                .any(|(_, status)| matches!(status.role(), SiteRole::Primary | SiteRole::Fenced))
+        };
+        if !has_source && role == SiteRole::Superseded {
+            check_no_later_copy(&answers, cluster_id)?;
+        }
+        ensure!(
+            has_source,
+            "no primary is found at the other site, so this member keeps its data. Start that site, or correct \
+             --cairn-remote. If it is gone, run 'cairn standby promote --abandon {cluster_id}' here"
+        );
+        Ok(())
+    }
+
+    /// Checks that the superseded `site` may replace its successor.
+    ///
+    /// # Errors
+    /// The successor serves, or the claim would fail.
+    pub async fn check_return(
+        &self,
+        site: &str,
+        successor: &Fork,
+        without_claim: bool,
+    ) -> anyhow::Result<()> {
+        let answers = self.ask().await;
+        ensure!(
+            !answers
+                .statuses
+                .iter()
+                .any(|(_, status)| status.role() == SiteRole::Primary && status.has_leader),
+            "site {} serves, and all its writes would be lost. Run 'cairn standby rejoin' here, or stop that site first",
+            successor.site
+        );
+        check_no_later_copy(&answers, &successor.cluster_id)?;
+        if self.has_archive() && !without_claim {
+            let check = self.check_claim(&successor.cluster_id).await;
+            let check =
+                check.map_err(|error| anyhow!("{}. {WITHOUT_CLAIM_HINT}", format_error(&error)))?;
+            if let Some(claim) = check.earlier {
+                ensure!(
+                    claim.site == site,
+                    "site {} has claimed the succession. Make this site follow that one",
+                    claim.site
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Fails if the other site is a standby with the writes of the cluster `successor`.
+fn check_no_later_copy(answers: &SiteStatuses, successor: &str) -> anyhow::Result<()> {
+    for (_, status) in &answers.statuses {
+        ensure!(
+            status.role() != SiteRole::Standby
+                || !status.forks.iter().any(|fork| fork.cluster_id == successor),
+            "site {} is a standby with later data. Run 'cairn standby promote --abandon {}' there, and then 'cairn \
+             standby rejoin' here",
+            status.site,
+            status.cluster_id
+        );
+    }
+    Ok(())
 }
 
 /// Gives up a short request to the archive soon.

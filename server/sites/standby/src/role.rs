@@ -9,7 +9,7 @@ use datadir::{
     DataPaths, create_private_folder, folder_of, has_data, ignore_missing, staged, sync_folder,
 };
 use proto::{
-    cairnpb::{FirstMember, Fork},
+    cairnpb::{FirstMember, Fork, SiteRole},
     raftpb::HardState,
 };
 use snapshot::{InitialCluster, InitialMember};
@@ -19,7 +19,7 @@ use tracing::{info, warn};
 use wal::{Metadata, OsVfs, Wal};
 
 use crate::{
-    Record,
+    Record, Remote,
     log::{self, NO_IDS},
     record::Following,
 };
@@ -68,6 +68,32 @@ impl Role {
     }
 }
 
+/// Whether a member would bootstrap an empty primary although the other site has the data. A former primary has such flags.
+///
+/// # Errors
+/// The flags for the other site are unusable, or the disk fails.
+pub async fn is_empty_beside_primary(config: &Config) -> anyhow::Result<bool> {
+    let has_other_start = config.site.begins_as_standby
+        || config.join
+        || config.guard.is_some()
+        || config.discovery.is_some();
+    if config.site.name.is_empty()
+        || has_other_start
+        || DataPaths::of(config).folder.exists()
+        || Record::read(&config.data_dir)?.is_some()
+    {
+        return Ok(false);
+    }
+    let remote = Remote::new(&config.site)?;
+    let statuses = remote.ask().await.statuses;
+    if statuses.is_empty() {
+        return Ok(remote.has_recent_heartbeat().await);
+    }
+    Ok(statuses
+        .iter()
+        .any(|(_, status)| status.role() != SiteRole::Standby && status.site != config.site.name))
+}
+
 /// Completes a change of the role, and returns the role.
 ///
 /// # Errors
@@ -80,6 +106,7 @@ pub fn prepare(config: &Config) -> anyhow::Result<Role> {
         Some(Record::Promoting(fork)) => promote(config, &paths, &fork)?,
         Some(Record::Joining { fork, keep_data }) => join(config, &paths, fork, keep_data)?,
         Some(Record::Demoting(fork, members)) => demote(&paths, &fork, members)?,
+        Some(Record::Returning(following)) => leave_cluster(&paths, following)?,
         Some(Record::Clearing { keep_data, members }) => clear(&paths, keep_data, members)?,
         record => {
             let is_new = false;
@@ -202,6 +229,14 @@ fn demote(paths: &DataPaths, fork: &Fork, members: Vec<FirstMember>) -> anyhow::
     }))
 }
 
+fn leave_cluster(paths: &DataPaths, following: Following) -> anyhow::Result<Record> {
+    engine::forget_owner(&paths.engine())?;
+    // Without a quorum, the last entries may not have been applied.
+    set_aside(&paths.log)?;
+    remove_folder(&paths.snapshot_folder())?;
+    Ok(Record::Standby(following))
+}
+
 fn clear(paths: &DataPaths, keep_data: bool, members: Vec<FirstMember>) -> anyhow::Result<Record> {
     remove_data(paths, keep_data)?;
     Ok(Record::Standby(Following {
@@ -210,21 +245,29 @@ fn clear(paths: &DataPaths, keep_data: bool, members: Vec<FirstMember>) -> anyho
     }))
 }
 
-/// With `keep_data` the folders are only renamed, and never to the name of one that was kept before.
+/// With `keep_data` the folders are only renamed.
 fn remove_data(paths: &DataPaths, keep_data: bool) -> anyhow::Result<()> {
     // With --wal-dir, the logs are outside of the folder. Otherwise they have gone with it.
     for folder in [&paths.folder, &paths.log, &log::folder(paths)] {
-        if keep_data && folder.exists() {
-            let mut kept = log::with_suffix(folder, KEPT_SUFFIX);
-            let mut number = 1;
-            while kept.exists() {
-                number += 1;
-                kept = log::with_suffix(folder, &format!("{KEPT_SUFFIX}-{number}"));
-            }
-            rename(folder, &kept)?;
-            warn!(to = %kept.display(), "kept the old data; delete it when it is not needed any more");
+        if keep_data {
+            set_aside(folder)?;
         }
         remove_folder(folder)?;
+    }
+    Ok(())
+}
+
+/// Renames a folder, and never to the name of one that was kept before.
+fn set_aside(folder: &Path) -> anyhow::Result<()> {
+    if folder.exists() {
+        let mut kept = log::with_suffix(folder, KEPT_SUFFIX);
+        let mut number = 1;
+        while kept.exists() {
+            number += 1;
+            kept = log::with_suffix(folder, &format!("{KEPT_SUFFIX}-{number}"));
+        }
+        rename(folder, &kept)?;
+        warn!(to = %kept.display(), "kept the old data; delete it when it is not needed any more");
     }
     Ok(())
 }

@@ -14,14 +14,16 @@ use engine::RocksEngine;
 use parking_lot::Mutex;
 use process::format_error;
 use proto::{
-    cairnpb::{FirstMember, Promote},
+    cairnpb::{FirstMember, Promote, SiteRole},
     raftpb::Entry,
 };
 use tokio::sync::watch;
 use tonic::async_trait;
 use tracing::{info, warn};
 
-use crate::{Log, Record, Remote, State, hold::Hold, record::Following, times::Times};
+use crate::{
+    Log, Record, Remote, State, check::Checks, hold::Hold, record::Following, times::Times,
+};
 
 /// The node that serves a standby's state, and applies entries to it.
 #[async_trait]
@@ -75,6 +77,7 @@ pub(crate) struct Progress {
     pub compared_revision: i64,
     pub differs: bool,
     pub problem: String,
+    pub checks: Checks,
     pub failed_promotion: Option<Promote>,
     pub promotion_failure: String,
 }
@@ -177,6 +180,8 @@ impl Standby {
             result = self.replay() => result,
             result = self.compare() => result,
             result = self.keep_time() => result,
+            result = self.keep_checking_members() => result,
+            result = self.keep_checking_archive() => result,
         };
         let Err(error) = result;
         error
@@ -185,10 +190,13 @@ impl Standby {
     /// Restarts with an empty copy.
     ///
     /// # Errors
-    /// A promotion is in progress, or the disk fails.
-    pub fn rejoin(&self, keep_data: bool) -> anyhow::Result<()> {
+    /// A promotion is in progress, there is no primary, or the disk fails.
+    pub async fn rejoin(&self, keep_data: bool) -> anyhow::Result<()> {
+        self.remote
+            .check_rejoin(&self.source(), SiteRole::Standby)
+            .await?;
         ensure!(!self.is_held(), "a promotion is in progress");
-        let members = self.stored_members();
+        let members = self.following().members;
         self.restart_as(&Record::Clearing { keep_data, members })
     }
 
@@ -215,33 +223,35 @@ impl Standby {
             .unwrap_or(i64::MAX)
     }
 
-    pub(crate) fn stored_members(&self) -> Vec<FirstMember> {
-        let following = self.following.lock();
-        following
-            .as_ref()
-            .map(|following| following.members.clone())
-            .unwrap_or_default()
-    }
-
-    /// Whether an attempt to promote has stopped this member at a token, and was not given up.
-    pub(crate) fn was_stopped_at(&self, token: &str) -> bool {
-        let following = self.following.lock();
-        following
-            .as_ref()
-            .is_some_and(|following| following.is_stopped_at(token))
+    /// The record; an empty one once the member restarts.
+    pub(crate) fn following(&self) -> Following {
+        self.following.lock().clone().unwrap_or_default()
     }
 
     /// The members of this site.
     pub(crate) fn members(&self) -> Vec<FirstMember> {
-        let mut members = self.stored_members();
-        if members.is_empty() {
-            let listed = self.config.initial_cluster.iter();
-            members.extend(listed.map(|(name, urls)| FirstMember {
+        let stored = self.following().members;
+        if stored.is_empty() {
+            self.initial_cluster()
+        } else {
+            stored
+        }
+    }
+
+    pub(crate) fn initial_cluster(&self) -> Vec<FirstMember> {
+        let listed = self.config.initial_cluster.iter();
+        listed
+            .map(|(name, urls)| FirstMember {
                 name: name.clone(),
                 peer_urls: urls.iter().cloned().collect(),
-            }));
-        }
-        members
+            })
+            .collect()
+    }
+
+    /// Like [`Standby::update_record`], for work that reports a failure of the disk like any other.
+    pub(crate) fn remember(&self, change: impl FnOnce(&mut Following)) -> anyhow::Result<()> {
+        self.update_record(change)
+            .map_err(|(Interruption::Retry(error) | Interruption::Fatal(error))| error)
     }
 
     /// Changes the record durably.

@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use config::Config;
 use metrics::Text;
-use proto::cairnpb::{SiteRole, SiteStatus};
+use proto::{
+    cairnpb::{SiteRole, SiteStatus},
+    etcdserverpb::AlarmType,
+};
 use succession::Token;
 
 use crate::{Standby, State, now, run_blocking};
@@ -25,6 +28,7 @@ pub async fn describe(
         index: state.applied.index,
         term: state.applied.term,
         revision: state.view.revision(),
+        histories: state.histories.to_vec(),
         ..SiteStatus::default()
     };
     run_blocking(move || {
@@ -58,6 +62,17 @@ pub async fn describe_with_digest(
     Ok((status, digest))
 }
 
+/// Describes the fence of a migration, if the state has one. A promotion drops all alarms, so it would lift it.
+pub fn find_migration_fence(state: &State) -> Option<String> {
+    let alarms = state.alarms.of(AlarmType::Corrupt);
+    let is_fenced = alarms
+        .iter()
+        .any(|alarm| cutover::Fence::of_member(alarm.member_id).is_some());
+    is_fenced.then(|| {
+        "a migration has fenced this cluster, and only 'cairn migrate abort' lifts that".to_owned()
+    })
+}
+
 impl Standby {
     /// The member's status.
     ///
@@ -73,7 +88,9 @@ impl Standby {
         };
         let mut status = self.add_progress(describe(&self.config, source, state).await?);
         status.has_unfinished_promotion =
-            !status.token.is_empty() && self.was_stopped_at(&status.token);
+            !status.token.is_empty() && self.following().is_stopped_at(&status.token);
+        status.histories = self.histories();
+        status.obstacle = self.find_obstacle(&status).unwrap_or_default();
         Ok(status)
     }
 
@@ -133,8 +150,8 @@ impl Standby {
         );
         text.gauge(
             "cairn_standby_has_problem",
-            "Whether a feed fails; 'cairn standby status' shows why.",
-            f64::from(!status.problem.is_empty()),
+            "Whether a feed fails, or a promotion would; 'cairn standby status' shows why.",
+            f64::from(!status.problem.is_empty() || self.find_obstacle(&status).is_some()),
         );
         text.gauge(
             "cairn_standby_differs",

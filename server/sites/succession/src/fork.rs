@@ -2,10 +2,12 @@
 
 use prost::Message;
 use proto::{
-    cairnpb::{Fork, SiteStatus},
+    cairnpb::{Fork, SiteRole, SiteStatus},
     etcdserverpb::{AlarmRequest, InternalRaftRequest, RequestHeader},
     raftpb::{Entry, EntryType},
 };
+
+use crate::history;
 
 /// A forced promotion skips this many revisions, which the old primary may have issued or still issue.
 pub const SKIPPED_REVISIONS: i64 = 1_000_000_000;
@@ -53,21 +55,90 @@ pub fn cluster_token(fork: &Fork) -> String {
         is_forced,
         ..
     } = fork;
-    format!("{site}/{source}/{index}/{is_forced}")
+    let token = format!("{site}/{source}/{index}/{is_forced}");
+    match fork.used_revision {
+        0 => token,
+        used => format!("{token}/{used}"),
+    }
 }
 
 /// The new cluster's first revision.
 pub fn first_revision(fork: &Fork) -> i64 {
     fork.revision
+        .max(fork.used_revision)
         .saturating_add(if fork.is_forced { SKIPPED_REVISIONS } else { 0 })
 }
 
 /// The one of `forks` that has replaced the cluster of `own`. A cluster that was restored from a backup can have the ID
 /// of its own ancestor. It has that fork in its data, and is not replaced by it.
 pub fn find_successor<'a>(own: &SiteStatus, forks: &'a [Fork]) -> Option<&'a Fork> {
+    let is_ancestor = |fork: &Fork| {
+        own.forks
+            .iter()
+            .any(|own| own.cluster_id == fork.cluster_id)
+    };
     forks
         .iter()
-        .find(|fork| fork.source == own.cluster_id && !own.forks.contains(fork))
+        .find(|fork| fork.source == own.cluster_id && !is_ancestor(fork))
+}
+
+/// Decides between two primaries that no promotion connects, because one was restored or created again. An outdated
+/// backup gives way. Otherwise the history that began at the higher revision stays, so revisions do not go back.
+/// Returns the fork that supersedes `own`, at index 0.
+pub fn yield_to(own: &SiteStatus, other: &SiteStatus) -> Option<Fork> {
+    let start = |status: &SiteStatus| {
+        let promoted_at = status.forks.last().map_or(0, first_revision);
+        status
+            .histories
+            .last()
+            .map_or(0, |history| history.revision)
+            .max(promoted_at)
+    };
+    // Each must name the other, or a wrong endpoint would stop a cluster that has nothing to do with it.
+    let are_rivals = other.rival == own.cluster_id && own.rival == other.cluster_id;
+    let loses = other.role() == SiteRole::Primary
+        && find_successor(other, &own.forks).is_none()
+        && !is_outdated_backup(other, own)
+        && (is_outdated_backup(own, other) || (are_rivals && start(own) < start(other)));
+    loses.then(|| Fork {
+        source: own.cluster_id.clone(),
+        cluster_id: other.cluster_id.clone(),
+        site: other.site.clone(),
+        is_forced: true,
+        used_revision: other.revision,
+        ..Fork::default()
+    })
+}
+
+/// Whether `own` was restored from a history that `other` has replaced, or from that of `other` and has no write since.
+fn is_outdated_backup(own: &SiteStatus, other: &SiteStatus) -> bool {
+    let descends_from = |ids: &[String]| {
+        own.histories
+            .iter()
+            .any(|saved| history::is_same(ids, &saved.ids))
+    };
+    let is_unused = matches!(&own.histories[..], [.., _, restored] if (restored.index, restored.revision) == (0, own.revision));
+    other
+        .forks
+        .iter()
+        .any(|fork| descends_from(&fork.source_history))
+        || (is_unused && descends_from(history::ids(&other.histories)))
+}
+
+/// Whether a member has the history that a fork continues, as far as that is known.
+pub fn has_source_of(own: &SiteStatus, fork: &Fork) -> bool {
+    let is_unknown = own.histories.is_empty() || fork.source_history.is_empty();
+    fork.index > 0
+        && (is_unknown || history::is_same(history::ids(&own.histories), &fork.source_history))
+}
+
+/// Whether a member is a standby with a copy of a cluster that a promotion has made.
+pub fn follows_promoted_cluster(own: &SiteStatus) -> bool {
+    own.role() == SiteRole::Standby
+        && own
+            .forks
+            .last()
+            .is_some_and(|fork| fork.cluster_id == own.cluster_id)
 }
 
 /// Whether two forks are attempts of the same standby. Sites may have the same name by mistake, but no peer URL.
@@ -93,9 +164,11 @@ pub enum Relation {
     Ahead,
 }
 
-/// Compares a member's data with a fork. Both come from one log, so equal revisions mean equal keys.
+/// Compares a member's data with a fork. In one history, equal revisions mean equal keys.
 pub fn relate(own: &SiteStatus, digest: u32, fork: &Fork) -> Relation {
-    if (own.revision, digest) == (fork.revision, fork.digest) {
+    if !has_source_of(own, fork) {
+        Relation::Ahead
+    } else if (own.revision, digest) == (fork.revision, fork.digest) {
         Relation::Equal
     } else if own.index < fork.index && own.revision <= fork.revision {
         Relation::Behind
@@ -163,6 +236,34 @@ mod tests {
         assert_eq!(find_successor(&own, &forks), Some(&forks[0]));
         own.forks = forks.to_vec();
         assert_eq!(find_successor(&own, &forks), None);
+    }
+
+    #[test]
+    fn data_of_another_history_is_never_behind() {
+        let fork = Fork {
+            source_history: vec!["1".into()],
+            ..fork()
+        };
+        for (id, expected) in [(1, Relation::Behind), (2, Relation::Ahead)] {
+            let mut own = SiteStatus::default();
+            history::name(&mut own.histories, id);
+            assert_eq!(relate(&own, 0, &fork), expected);
+        }
+    }
+
+    #[test]
+    fn older_history_yields_only_to_a_primary_that_names_it() {
+        let primary = |cluster_id: &str, rival: &str, forks| SiteStatus {
+            cluster_id: cluster_id.into(),
+            rival: rival.into(),
+            forks,
+            ..SiteStatus::default()
+        };
+        let (empty, promoted) = (primary("c", "b", vec![]), primary("b", "c", vec![fork()]));
+        assert_eq!(yield_to(&empty, &promoted).unwrap().cluster_id, "b");
+        assert_eq!(yield_to(&promoted, &empty), None);
+        assert_eq!(yield_to(&empty, &primary("b", "", vec![fork()])), None);
+        assert_eq!(yield_to(&empty, &primary("b", "c", vec![])), None);
     }
 
     #[test]

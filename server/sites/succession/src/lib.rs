@@ -5,7 +5,7 @@
 //! primary follows them without a copy.
 //!
 //! Owns: the fence that freezes a primary ([`Fence`]), the token that describes its last state ([`Token`]), where the
-//! log of a fork begins, and what a member does when it learns of a fork.
+//! log of a fork begins, and what a member does when it learns of a fork. [`history`] tells logs with one cluster ID apart.
 //!
 //! Must never know: sockets, files, clocks, or how a state is stored.
 //!
@@ -15,6 +15,7 @@
 
 mod fence;
 pub mod fork;
+pub mod history;
 pub mod text;
 mod token;
 

@@ -1,7 +1,9 @@
 //! The words in which the command line, the console and the operator describe a site.
 
 use jiff::Timestamp;
-use proto::cairnpb::{SiteRole, SiteStatus};
+use proto::cairnpb::{Fork, SiteRole, SiteStatus};
+
+use crate::fork::has_source_of;
 
 /// A standby is late if it lags this much more than its delay. The archive alone is about ten seconds behind.
 const MAX_LAG_MILLIS: i64 = 60_000;
@@ -32,15 +34,28 @@ pub fn format_time(millis: i64) -> String {
 /// Why a member does not do what its role promises. The text changes only with the cause.
 pub fn find_problem(status: &SiteStatus) -> Option<String> {
     if let Some(fork) = &status.successor {
+        let Fork {
+            site,
+            revision,
+            cluster_id,
+            ..
+        } = fork;
+        let state = if has_source_of(status, fork) {
+            format!(
+                "at revision {revision}, and this member has revision {}. List the lost writes with \"cairn history \
+                 --prefix '' --from {revision}\"",
+                status.revision
+            )
+        } else {
+            "with another history. Save what you need of this one".to_owned()
+        };
         return Some(format!(
-            "site {} has replaced this cluster at revision {}, and this member has revision {}. List the lost writes \
-             with \"cairn history --prefix '' --from {}\", and then let the site rejoin",
-            fork.site, fork.revision, status.revision, fork.revision
+            "site {site} has replaced this cluster {state}, and then let the site rejoin. If {site} is gone, run 'cairn \
+             standby promote --abandon {cluster_id}' here"
         ));
     }
     let problem = match status.role() {
         SiteRole::Primary if !status.has_leader => "it has no leader",
-        SiteRole::Primary | SiteRole::Superseded => return None,
         SiteRole::Fenced => {
             return Some(format!(
                 "it is fenced, and waits for its successor. The token is {}",
@@ -57,7 +72,8 @@ pub fn find_problem(status: &SiteStatus) -> Option<String> {
         {
             "it is more than a minute behind"
         }
-        SiteRole::Standby => return None,
+        _ if status.obstacle.is_empty() => return None,
+        _ => &status.obstacle,
     };
     Some(problem.to_owned())
 }
@@ -77,7 +93,8 @@ mod tests {
             ..SiteStatus::default()
         };
         assert_eq!(find_problem(&current), None);
-        let changes: [fn(&mut SiteStatus); 6] = [
+        let changes: [fn(&mut SiteStatus); 7] = [
+            |status| status.obstacle = "the quota is too small".into(),
             |status| status.differs = true,
             |status| status.is_loading = true,
             |status| status.index = 0,

@@ -16,7 +16,7 @@ use proto::cairnpb::{
 };
 use serde_json::json;
 use succession::{
-    fork::first_revision,
+    fork::{first_revision, follows_promoted_cluster},
     text::{describe_lag, find_problem, format_time, role_name},
 };
 use tokio::time::{Instant, sleep};
@@ -128,7 +128,13 @@ async fn promote(
     answers: &SiteStatuses,
     request: Promote,
 ) -> anyhow::Result<()> {
-    let changed = change(members, answers, Change::Promote(request)).await?;
+    let restarted = restart_superseded(members, answers, &request).await?;
+    let changed = change(
+        members,
+        restarted.as_ref().unwrap_or(answers),
+        Change::Promote(request),
+    )
+    .await?;
     let fork = changed.fork.context("the member names no new cluster")?;
     for warning in &changed.warnings {
         eprintln!("Warning: {}", printable(warning));
@@ -154,6 +160,55 @@ async fn promote(
     Ok(())
 }
 
+/// Makes each superseded member a standby with its own data. Returns the statuses afterwards, if there was one.
+async fn restart_superseded(
+    members: &Members,
+    answers: &SiteStatuses,
+    request: &Promote,
+) -> anyhow::Result<Option<SiteStatuses>> {
+    let is_abandoned = |(_, status): &&(Member, SiteStatus)| {
+        status
+            .successor
+            .as_ref()
+            .is_some_and(|fork| request.way == Some(Way::Abandon(fork.cluster_id.clone())))
+    };
+    let returning: Vec<_> = answers.statuses.iter().filter(is_abandoned).collect();
+    // Members that have rejoined have the successor's writes. Their promotion comes first.
+    let has_newer_copy = answers
+        .statuses
+        .iter()
+        .any(|(_, status)| follows_promoted_cluster(status));
+    if returning.is_empty() || has_newer_copy {
+        return Ok(None);
+    }
+    for (member, _) in returning {
+        let changed = members
+            .with_call_timeout(CHANGE_TIMEOUT)
+            .change_site(member, Change::Promote(request.clone()))
+            .await;
+        changed.map_err(|error| anyhow!(describe_status(member, &error)))?;
+    }
+
+    let deadline = Instant::now() + START_TIMEOUT;
+    loop {
+        let current = members.site_statuses().await;
+        if current
+            .statuses
+            .iter()
+            .filter(|answer| !is_abandoned(answer))
+            .count()
+            >= answers.statuses.len()
+        {
+            return Ok(Some(current));
+        }
+        ensure!(
+            Instant::now() < deadline,
+            "not all members have restarted. Look at their logs, and repeat the command"
+        );
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
 fn describe_promotion(fork: &Fork) -> String {
     let Fork {
         site,
@@ -162,10 +217,17 @@ fn describe_promotion(fork: &Fork) -> String {
         ..
     } = fork;
     let outcome = if fork.is_forced {
+        let advice = if fork.used_revision == 0 {
+            format!(
+                "When the old primary is back, list its lost writes there: cairn history --prefix '' --from {revision}"
+            )
+        } else {
+            "The other site has a later history. If it comes back, save what you need of it before it rejoins.".to_owned()
+        };
         format!(
             "It has all writes up to revision {revision}, and all that were acknowledged before {}. Later ones are lost.\n\
              Its revisions begin at {}, so clients read everything again.\n\
-             When the old primary is back, list its lost writes there: cairn history --prefix '' --from {revision}",
+             {advice}",
             format_time(fork.current_at),
             first_revision(fork)
         )

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, path::Path};
 
 use bytes::Bytes;
 use futures::TryStreamExt;
+use object_store::path::Path as ObjectPath;
 
 use super::{Archive, Listing, STALL_TIMEOUT, history_folder};
 use crate::{
@@ -17,7 +18,7 @@ use crate::{
 };
 
 /// Maximum number of objects in one history. It allows more than a year of log objects, at 100 bytes of memory each.
-const MAX_OBJECTS: usize = 4_000_000;
+pub(super) const MAX_OBJECTS: usize = 4_000_000;
 
 /// The names of the objects of a history.
 #[derive(Clone, Debug, Default)]
@@ -63,9 +64,34 @@ impl Archive {
     /// # Errors
     /// An error of the store.
     pub async fn take_inventory(&self, history: HistoryId) -> Result<Inventory, Error> {
+        self.take_inventory_below(history, history_folder(history))
+            .await
+    }
+
+    /// Like [`Archive::take_inventory`], with only the log objects from about `index` on, and without their size.
+    pub(super) async fn take_inventory_after(
+        &self,
+        history: &History,
+        index: u64,
+    ) -> Result<Inventory, Error> {
+        let below =
+            |name| self.take_inventory_below(history.id, history_folder(history.id).join(name));
+        let mut inventory = below(BASES_FOLDER).await?;
+        inventory
+            .non_log_sizes
+            .extend(below(DAMAGED_FOLDER).await?.non_log_sizes);
+        inventory.logs = self.list_logs_around(history, index).await?;
+        Ok(inventory)
+    }
+
+    async fn take_inventory_below(
+        &self,
+        history: HistoryId,
+        prefix: ObjectPath,
+    ) -> Result<Inventory, Error> {
         let folder = history_folder(history);
         let action = format!("list {folder}");
-        let mut objects = self.store.list(Some(&folder));
+        let mut objects = self.store.list(Some(&prefix));
         let mut inventory = Inventory::default();
         while let Some(object) = with_timeout(STALL_TIMEOUT, &action, objects.try_next()).await? {
             let path: &str = object.location.as_ref();

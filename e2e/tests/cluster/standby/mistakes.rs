@@ -1,0 +1,479 @@
+//! One step beside the manual: sites that are wiped, restored, promoted twice or set up badly.
+
+use std::{fs, path::Path, process::Command, time::Duration};
+
+use e2e::{
+    Kind, Link, Server, client::short_log_flags, etcdctl::assert_success, migration::migrate,
+    sites::Site, tool,
+};
+
+use super::{assert_fails, cluster_id, etcdctl, read, start_pair, wait_until};
+
+/// The revisions that a forced promotion skips, and the `--bump-revision` of the manual.
+const BILLION: i64 = 1_000_000_000;
+
+fn wait_for_problem(site: &Site, text: &str) {
+    wait_until(text, || {
+        let outcome = site.run("standby status");
+        outcome.code == 1 && outcome.errors.contains(text)
+    });
+}
+
+fn wait_until_green(site: &Site) {
+    wait_until("a green status", || site.run("standby status").code == 0);
+}
+
+fn wipe(folder: &Path, site: &mut Site) {
+    site.servers[0].kill();
+    fs::remove_dir_all(folder.join(format!("{}0", site.name))).unwrap();
+}
+
+/// Restores `backup.db` for a line of `member list`. etcd's tool knows nothing of the identity, and copies it.
+fn restore(folder: &Path, east: &mut Site, member: &str, token: &str) {
+    wipe(folder, east);
+    let peer_url = member.split(", ").nth(3).unwrap();
+    let arguments = format!(
+        "snapshot restore backup.db --name=east0 --data-dir=east0 --initial-cluster=east0={peer_url} \
+         --initial-cluster-token={token} --initial-advertise-peer-urls={peer_url} --bump-revision={BILLION} --mark-compacted"
+    );
+    let output = Command::new(tool("etcdutl"))
+        .args(arguments.split(' '))
+        .current_dir(folder)
+        .output();
+    assert_success(output.unwrap().into());
+}
+
+fn abandon(cluster_id: &str) -> String {
+    format!("standby promote --abandon={cluster_id}")
+}
+
+fn revision(primary: &Site) -> i64 {
+    primary.wait_until_primary()["revision"].as_i64().unwrap()
+}
+
+#[test]
+fn new_history_never_passes_for_a_gap() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut east, mut west) =
+        start_pair(folder.path(), 1, &short_log_flags(Kind::Cairn), |member| {
+            member
+        });
+    east.run_ok("put key precious");
+    let back_up = format!("backup now --archive={}", east.archive());
+    east.run_ok(&back_up);
+    west.wait_until_following(&east, "journal");
+
+    // The standby sees the new primary only when no entry can be compared any more.
+    west.servers[0].kill();
+    wipe(folder.path(), &mut east);
+    east.servers[0].restart();
+    let first_segment = folder
+        .path()
+        .join("east0/member/wal/0000000000000000-0000000000000000.wal");
+    wait_until("the truncation", || {
+        east.run_ok(&format!("put key {}", "v".repeat(100_000)));
+        !first_segment.exists()
+    });
+    west.servers[0].relaunch();
+    wait_for_problem(&west, "another history");
+    east.run_ok(&back_up);
+    assert_eq!(
+        fs::read_dir(format!("{}/v1", east.archive()))
+            .unwrap()
+            .count(),
+        2
+    );
+
+    west.run_ok(&abandon(&cluster_id(&west)));
+    assert_eq!(read(&west, "key"), "precious");
+    wait_for_problem(&east, "replaced this cluster with another history");
+}
+
+#[test]
+fn restore_shows_in_the_archive_and_its_revisions_are_skipped() {
+    let folder = tempfile::tempdir().unwrap();
+    let [mut east, mut west] = ["east", "west"].map(|name| Site::new(folder.path(), name, 1));
+    east.start_primary(&[]);
+    for _ in 0..10 {
+        east.run_ok("put key old");
+    }
+    let archiver = east.start_archiver();
+    west.launch_standby(&[east.archive_flag()]);
+    wait_until_green(&west);
+    east.run_ok(&format!(
+        "snapshot save {}/backup.db",
+        folder.path().display()
+    ));
+    let member = assert_success(etcdctl(&east, "member list"));
+
+    drop(archiver);
+    restore(folder.path(), &mut east, &member, "etcd-cluster");
+    east.servers[0].restart();
+    assert_eq!(cluster_id(&east), cluster_id(&west));
+    east.run_ok("put key new");
+    let _archiver = east.start_archiver();
+    wait_for_problem(&west, "another history");
+
+    west.run_ok(&abandon(&cluster_id(&west)));
+    assert!(revision(&west) > 2 * BILLION);
+}
+
+#[test]
+fn wiped_former_primary_never_stays_beside_its_successor() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut east, mut west) = start_pair(folder.path(), 1, &[], |member| member);
+    east.run_ok("put key value");
+    west.run_ok("standby switchover");
+    wipe(folder.path(), &mut east);
+    east.servers[0].relaunch();
+    east.wait_until_following(&west, "journal");
+    assert_eq!(read(&east, "key"), "value");
+
+    // Now it cannot ask at its start, and gets a cluster ID that no promotion names.
+    west.servers[0].kill();
+    wipe(folder.path(), &mut east);
+    east.start_primary(&[west.remote_flag()]);
+    wait_for_problem(&east, "would not notice a promotion");
+    west.servers[0].restart();
+    east.wait_for_all(|status| status["role"] == "superseded");
+    west.run_ok("put key later");
+}
+
+#[test]
+fn members_that_were_left_out_make_no_second_primary() {
+    let folder = tempfile::tempdir().unwrap();
+    let [mut east, mut west] =
+        [("east", 1), ("west", 3)].map(|(name, size)| Site::new(folder.path(), name, size));
+    east.start_primary(&[]);
+    let entries = std::cell::RefCell::new(Vec::new());
+    west.launch_with(
+        &[east.remote_flag(), "--cairn-standby".to_owned()],
+        |member| {
+            entries.borrow_mut().push(member.initial_cluster_entry());
+            member
+        },
+    );
+    west.wait_until_following(&east, "journal");
+    let promote = abandon(&cluster_id(&east));
+    east.servers[0].kill();
+    let (first, others) = (west.client_of(0..1), west.client_of(1..3));
+    first.run_ok(&format!("{promote} --members={}", entries.borrow()[0]));
+
+    let insist = format!("{promote} --without-claim");
+    assert_fails(&others.run(&insist), "has replaced the primary already");
+    west.servers[0].kill();
+    assert_fails(&others.run(&promote), "If it is gone for good");
+    others.run_ok(&insist);
+    assert!(revision(&others) > 2 * BILLION);
+}
+
+#[test]
+fn wiped_successor_is_not_promoted_again_from_the_old_archive() {
+    let folder = tempfile::tempdir().unwrap();
+    let [mut east, mut west] = ["east", "west"].map(|name| Site::new(folder.path(), name, 1));
+    east.start_primary(&[]);
+    let archiver = east.start_archiver();
+    west.launch_standby(&[east.archive_flag()]);
+    wait_until_green(&west);
+    let promote = abandon(&cluster_id(&east));
+    drop((archiver, east));
+    west.run_ok(&promote);
+
+    wipe(folder.path(), &mut west);
+    west.servers[0].relaunch();
+    wait_for_problem(&west, "site west was promoted");
+    assert_fails(&west.run(&promote), "has claimed the succession");
+}
+
+#[test]
+fn superseded_site_returns_when_its_successor_is_gone() {
+    let folder = tempfile::tempdir().unwrap();
+    let [mut east, mut west] =
+        [("east", 3), ("west", 1)].map(|(name, size)| Site::new(folder.path(), name, size));
+    let to_east = Link::to(&east.urls, Duration::ZERO);
+    east.start_primary(&[west.remote_flag()]);
+    west.launch_standby(&[format!("--cairn-remote={}", to_east.endpoints())]);
+    west.wait_until_following(&east, "journal");
+    to_east.set_cut(true);
+    east.run_ok("put key only-east");
+    west.run_ok(&abandon(&cluster_id(&east)));
+    east.wait_for_all(|status| status["role"] == "superseded");
+    // Each member shows the role just before it restarts.
+    let way_back = abandon(&cluster_id(&west));
+    east.servers.iter_mut().for_each(Server::kill);
+    east.servers.iter_mut().for_each(Server::relaunch);
+    east.wait_for_all(|status| status["role"] == "superseded");
+    assert_fails(&east.run(&way_back), "site west serves");
+
+    west.servers[0].kill();
+    assert_fails(&east.run("standby rejoin"), &way_back.replace('=', " "));
+    east.run_ok(&way_back);
+    assert!(revision(&east) > 2 * BILLION);
+    assert_eq!(east.run_ok("get key"), "key\nonly-east\n");
+
+    to_east.set_cut(false);
+    west.servers[0].relaunch();
+    west.wait_for_all(|status| status["role"] == "superseded");
+    east.run_ok("put key later");
+}
+
+#[test]
+fn small_quota_and_refusing_archive_show_before_the_fence() {
+    let folder = tempfile::tempdir().unwrap();
+    let (east, mut west) = start_pair(folder.path(), 1, &[], |member| member);
+    east.run_ok(&format!("backup now --archive={}", east.archive()));
+    // Even root cannot create an object below a link that leads nowhere.
+    std::os::unix::fs::symlink("missing", format!("{}/v1/sites", east.archive())).unwrap();
+    for (flag, text) in [
+        ("--quota-backend-bytes=1024".to_owned(), "Raise its --quota"),
+        (east.archive_flag(), "a promotion must write"),
+    ] {
+        west.servers.clear();
+        west.launch_standby(&[east.remote_flag(), flag]);
+        wait_for_problem(&west, text);
+        assert_fails(&west.run("standby switchover"), text);
+    }
+    assert!(!east.servers[0].log().contains("fenced for a successor"));
+}
+
+#[test]
+fn changed_password_is_read_again_at_both_sites() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("password");
+    fs::write(&file, "first").unwrap();
+    let flags = [
+        format!("--cairn-remote-password-file={}", file.display()),
+        "--bcrypt-cost=4".to_owned(),
+    ];
+    let (mut east, mut west) = start_pair(folder.path(), 1, &flags, |member| member);
+    for command in [
+        "user add root:second",
+        "user grant-role root root",
+        "auth enable",
+    ] {
+        assert_success(etcdctl(&east, command));
+    }
+    for site in [&mut east, &mut west] {
+        site.client_flags.push("--user=root:second".to_owned());
+    }
+    wait_for_problem(&west, "authentication failed");
+
+    fs::write(&file, "second").unwrap();
+    wait_until_green(&west);
+    west.run_ok("standby switchover");
+    east.wait_until_following(&west, "journal");
+}
+
+#[test]
+fn former_primary_is_promoted_with_its_current_members_and_old_flags() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut east, west) = start_pair(folder.path(), 1, &[], |member| member);
+    west.run_ok("standby switchover");
+    east.wait_until_following(&west, "journal");
+
+    // The first member gets another peer URL, and two join it.
+    east.servers.clear();
+    east.urls.extend(Site::new(folder.path(), "east", 2).urls);
+    east.launch_with(
+        &[
+            west.remote_flag(),
+            "--cairn-follow=http://127.0.0.1:1".to_owned(),
+        ],
+        |member| member,
+    );
+    wait_until_green(&east);
+    east.run_ok("standby switchover");
+    east.wait_until_primary();
+}
+
+#[test]
+fn refused_commands_keep_the_delay_and_the_fence_of_a_migration() {
+    let folder = tempfile::tempdir().unwrap();
+    let [mut east, mut west] = ["east", "west"].map(|name| Site::new(folder.path(), name, 1));
+    east.start_primary(&[west.remote_flag()]);
+    east.run_ok("put key precious");
+    west.launch_standby(&[east.remote_flag(), "--cairn-standby-delay=1h".to_owned()]);
+    wait_until_green(&west);
+    east.run_ok("del key");
+    let token = east.run_ok("standby demote --successor=west");
+    east.run_ok("standby cancel");
+    assert_fails(
+        &west.run(&format!(
+            "standby promote --promotion-token={}",
+            token.trim()
+        )),
+        "its token is void",
+    );
+
+    let file = folder.path().join("back.db");
+    assert_success(migrate(&[
+        "back",
+        "--from",
+        &east.endpoints(),
+        "--etcd-version=3.5",
+        file.to_str().unwrap(),
+    ]));
+    let text = "a migration has fenced";
+    wait_for_problem(&west, text);
+    assert_fails(&west.run(&abandon(&cluster_id(&west))), text);
+    for command in [
+        "standby status",
+        "standby demote --successor=west",
+        "standby cancel",
+    ] {
+        assert_fails(&east.run(command), text);
+    }
+    assert_eq!(read(&west, "key"), "precious");
+}
+
+#[test]
+fn copy_keeps_the_fence_of_a_migration_when_the_primary_is_gone() {
+    let folder = tempfile::tempdir().unwrap();
+    let (east, west) = start_pair(folder.path(), 1, &[], |member| member);
+    let file = folder.path().join("back.db");
+    assert_success(migrate(&[
+        "back",
+        "--from",
+        &east.endpoints(),
+        "--etcd-version=3.5",
+        file.to_str().unwrap(),
+    ]));
+    west.wait_until_following(&east, "journal");
+    drop(east);
+
+    let promote = abandon(&cluster_id(&west));
+    assert_fails(&west.run(&promote), "etcd may have replaced it");
+    west.run_ok(&format!("{promote} --without-claim"));
+    west.run_ok("put key value");
+}
+
+#[test]
+fn space_that_the_primary_has_freed_is_free_after_a_promotion() {
+    let folder = tempfile::tempdir().unwrap();
+    let [mut east, mut west] = ["east", "west"].map(|name| Site::new(folder.path(), name, 1));
+    east.start_primary(&[]);
+    west.launch_standby(&[
+        east.remote_flag(),
+        "--quota-backend-bytes=500000".to_owned(),
+    ]);
+    wait_until_green(&west);
+    for _ in 0..6 {
+        east.run_ok(&format!("put key {}", "v".repeat(100_000)));
+    }
+    wait_for_problem(&west, "fill its quota");
+    assert_fails(&west.run(&abandon(&cluster_id(&west))), "fill its quota");
+
+    assert_success(etcdctl(&east, &format!("compact {}", revision(&east))));
+    wait_until_green(&west);
+    west.run_ok(&abandon(&cluster_id(&west)));
+    west.run_ok("put key value");
+}
+
+#[test]
+fn restored_backup_gives_way_to_the_successor_that_serves() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut east, mut west) = start_pair(folder.path(), 1, &[], |member| member);
+    east.run_ok(&format!(
+        "snapshot save {}/backup.db",
+        folder.path().display()
+    ));
+    let member = assert_success(etcdctl(&east, "member list"));
+    west.run_ok("standby switchover");
+
+    restore(folder.path(), &mut east, &member, "another");
+    west.servers[0].kill();
+    east.servers[0].restart();
+    east.run_ok("put key stale");
+    west.servers[0].restart();
+    east.wait_for_all(|status| status["role"] == "superseded");
+    west.run_ok("put key value");
+}
+
+#[test]
+fn third_site_replaces_the_successor_only_when_that_is_gone() {
+    let folder = tempfile::tempdir().unwrap();
+    let [mut east, mut west, mut north] =
+        ["east", "west", "north"].map(|name| Site::new(folder.path(), name, 1));
+    let to_east = Link::to(&east.urls, Duration::ZERO);
+    east.start_primary(&[west.remote_flag()]);
+    west.launch_standby(&[format!("--cairn-remote={}", to_east.endpoints())]);
+    north.launch_standby(&[east.remote_flag()]);
+    west.wait_until_following(&east, "journal");
+    to_east.set_cut(true);
+    east.run_ok("put key not-west");
+    north.wait_until_following(&east, "journal");
+    let promote = format!("{} --without-claim", abandon(&cluster_id(&east)));
+    north.servers.clear();
+    west.run_ok(&promote);
+    east.wait_for_all(|status| status["role"] == "superseded");
+
+    north.launch_standby(&[west.remote_flag()]);
+    north.wait_for_all(|status| {
+        status["obstacle"]
+            .to_string()
+            .contains("site west was promoted")
+    });
+    assert_fails(
+        &north.run(&promote),
+        "site west has replaced the primary, and serves",
+    );
+
+    drop(west);
+    north.servers.clear();
+    north.launch_standby(&[east.remote_flag()]);
+    north.wait_for_all(|status| status["role"] == "standby");
+    north.run_ok(&promote);
+    assert!(revision(&north) > 2 * BILLION);
+    assert_eq!(read(&north, "key"), "not-west");
+}
+
+#[test]
+fn successor_fences_a_primary_that_cannot_ask() {
+    let folder = tempfile::tempdir().unwrap();
+    let [mut east, mut west] = ["east", "west"].map(|name| Site::new(folder.path(), name, 1));
+    east.start_primary(&[]);
+    west.launch_standby(&[east.remote_flag()]);
+    wait_until_green(&west);
+    east.servers[0].kill();
+    west.run_ok(&abandon(&cluster_id(&west)));
+    east.servers[0].relaunch();
+    east.wait_for_all(|status| status["role"] == "superseded");
+}
+
+#[test]
+fn standby_keeps_its_copy_when_the_archive_is_gone() {
+    let folder = tempfile::tempdir().unwrap();
+    let [mut east, mut west] = ["east", "west"].map(|name| Site::new(folder.path(), name, 1));
+    east.start_primary(&[]);
+    let archiver = east.start_archiver();
+    west.launch_standby(&[east.archive_flag()]);
+    wait_until_green(&west);
+    drop(archiver);
+    fs::rename(east.archive(), folder.path().join("gone")).unwrap();
+    assert_fails(&west.run("standby rejoin"), "keeps its data");
+}
+
+#[test]
+fn wiped_site_names_the_standby_that_has_the_data() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut east, west) = start_pair(folder.path(), 1, &[], |member| member);
+    east.run_ok("put key precious");
+    west.run_ok("standby switchover");
+    let first_successor = cluster_id(&west);
+    east.wait_until_following(&west, "journal");
+    east.run_ok("standby switchover");
+    west.wait_until_following(&east, "journal");
+    wipe(folder.path(), &mut east);
+    east.servers[0].relaunch();
+
+    let promote = abandon(&cluster_id(&west));
+    for command in ["standby rejoin", &abandon(&first_successor)] {
+        wait_until("the advice", || {
+            east.run(command)
+                .errors
+                .contains(&promote.replace('=', " "))
+        });
+    }
+    west.run_ok(&promote);
+    assert_eq!(read(&west, "key"), "precious");
+}

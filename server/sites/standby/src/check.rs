@@ -1,0 +1,241 @@
+//! What a promotion needs beside a current copy. Each member checks it all the time for its status, and the member that
+//! leads a promotion once more before the first change.
+
+use std::{convert::Infallible, time::Duration};
+
+use anyhow::{Context, bail, ensure};
+use futures::future::join_all;
+use process::format_error;
+use proto::cairnpb::{FirstMember, Fork, SiteRole, SiteStatus};
+use succession::fork::{SKIPPED_REVISIONS, find_successor};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::{
+    Standby,
+    feed::JOURNAL,
+    find_migration_fence,
+    hold::{PEER_TIMEOUT, REPORT_PATH, Report},
+    remote::ClaimCheck,
+};
+
+/// The time between two checks of the members of both sites.
+const MEMBERS_INTERVAL: Duration = Duration::from_secs(1);
+/// The same for the archive, whose requests are billed: after a success, and at most after a failure.
+const ARCHIVE_INTERVAL: Duration = Duration::from_secs(600);
+const MAX_ARCHIVE_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// A store with less room below its quota counts as full.
+const MIN_FREE_BYTES: i64 = 4096;
+/// A forced promotion skips far more revisions, so a smaller lead of the other site needs no record.
+const NOTABLE_LEAD: i64 = SKIPPED_REVISIONS / 100;
+
+/// The results of the last checks; `None` before the first.
+#[derive(Clone, Default)]
+pub(crate) struct Checks {
+    members: Option<Result<(), String>>,
+    archive: Option<Result<(), String>>,
+}
+
+impl Standby {
+    /// Why a promotion would fail now, or would be unsafe.
+    pub(crate) fn find_obstacle(&self, status: &SiteStatus) -> Option<String> {
+        let checks = self.progress.lock().checks.clone();
+        let failure = |result: Option<Result<(), String>>| {
+            result.map_or(Some("it has not been checked yet".to_owned()), Result::err)
+        };
+        let replaced = self.following().successor.map(|fork| {
+            let advice = if fork.site != status.site {
+                "Give this member the endpoints and the archive of that site"
+            } else {
+                "If that was interrupted, repeat it. Otherwise delete this member's data, and add it to that cluster"
+            };
+            format!("site {} was promoted as cluster {}. {advice}", fork.site, fork.cluster_id)
+        });
+        let lacks_hash =
+            status.feed == JOURNAL && status.delay_millis == 0 && status.compared_revision == 0;
+        replaced
+            .or_else(|| self.find_refusal())
+            .or_else(|| find_migration_fence(&self.host.state()))
+            .or(failure(checks.archive).filter(|_| self.remote.has_archive()))
+            .or(failure(checks.members))
+            .or_else(|| lacks_hash.then(|| "it has not compared its hash yet".to_owned()))
+    }
+
+    /// Why a cluster with this member would accept no writes.
+    pub(crate) fn find_refusal(&self) -> Option<String> {
+        let (size, quota) = (
+            self.host.state().view.size_in_use(),
+            state::cost::quota(self.config.quota_bytes)?,
+        );
+        (size + MIN_FREE_BYTES > quota).then(|| {
+            format!("its {size} bytes fill its quota of {quota}. Raise its --quota-backend-bytes")
+        })
+    }
+
+    pub(crate) async fn keep_checking_archive(&self) -> anyhow::Result<Infallible> {
+        let (mut checked_at, mut retry_delay) = (Instant::now(), Duration::ZERO);
+        loop {
+            // A promotion may have found a failure meanwhile.
+            let has_passed = self.progress.lock().checks.archive == Some(Ok(()));
+            let delay = if has_passed {
+                ARCHIVE_INTERVAL
+            } else {
+                retry_delay
+            };
+            if self.remote.has_archive() && self.applied() > 0 && checked_at.elapsed() >= delay {
+                retry_delay = match self.check_archive().await {
+                    Ok(_) => Duration::ZERO,
+                    Err(_) => (retry_delay + MEMBERS_INTERVAL).min(MAX_ARCHIVE_RETRY_DELAY),
+                };
+                checked_at = Instant::now();
+            }
+            sleep(MEMBERS_INTERVAL).await;
+        }
+    }
+
+    pub(crate) async fn check_archive(&self) -> anyhow::Result<ClaimCheck> {
+        let check = self.remote.check_claim(&self.source()).await;
+        self.progress.lock().checks.archive = Some(check.as_ref().map(drop).map_err(format_error));
+        let check = check?;
+        self.note_successor(check.earlier.as_slice()).await?;
+        Ok(check)
+    }
+
+    pub(crate) async fn keep_checking_members(&self) -> anyhow::Result<Infallible> {
+        loop {
+            let began = Instant::now();
+            let (own, other) = tokio::join!(self.check_own_site(), self.check_other_site());
+            self.progress.lock().checks.members =
+                Some(own.and(other).map_err(|error| format_error(&error)));
+            // A login that times out still costs a busy primary its hash, so slow checks are rare.
+            sleep(MEMBERS_INTERVAL + 4 * began.elapsed().min(PEER_TIMEOUT)).await;
+        }
+    }
+
+    /// An open journal proves neither that a new login works, nor that the primary would notice its successor.
+    async fn check_other_site(&self) -> anyhow::Result<()> {
+        let answers = self.remote.ask().await;
+        for (_, status) in &answers.statuses {
+            self.note_revision(status.revision)?;
+            self.note_successor(status.successor.as_slice()).await?;
+            self.note_successor(&status.forks).await?;
+        }
+        ensure!(
+            !answers.statuses.is_empty() || answers.errors.is_empty(),
+            "the primary does not answer: {}",
+            answers.errors.join("; ")
+        );
+        let primary = self.members_of_source(answers.statuses);
+        if let Some((_, status)) = primary.first() {
+            ensure!(status.has_leader, "the primary has no leader");
+            ensure!(
+                status.obstacle.is_empty(),
+                "member {} of the primary: {}",
+                status.member,
+                status.obstacle
+            );
+        }
+        Ok(())
+    }
+
+    async fn check_own_site(&self) -> anyhow::Result<()> {
+        // The operator watches the members itself, and names them in each promotion.
+        if self.config.guard.is_some() {
+            return Ok(());
+        }
+        self.adopt_initial_cluster().await?;
+        let members = self.members();
+        for (member, report) in members.iter().zip(self.check_not_promoted(&members).await?) {
+            if report.is_none() && self.is_earlier_release(member).await {
+                continue;
+            }
+            let name = &member.name;
+            let advice = "give all members the same --initial-cluster";
+            let report = report.with_context(|| {
+                format!(
+                    "member {name} does not answer at its peer URL. If it was replaced, {advice}"
+                )
+            })?;
+            ensure!(
+                report.status.role() == SiteRole::Standby,
+                "member {name} is no standby"
+            );
+            ensure!(
+                report.members == members,
+                "member {name} has another list of members: {advice}"
+            );
+        }
+        Ok(())
+    }
+
+    /// Before 0.2.5, a member reports only during a promotion.
+    async fn is_earlier_release(&self, member: &FirstMember) -> bool {
+        let serves = async |path| self.peers.get(&member.peer_urls, path).await.is_some();
+        let lacks_report = async { serves("/version").await && !serves(REPORT_PATH).await };
+        timeout(PEER_TIMEOUT, lacks_report).await == Ok(true)
+    }
+
+    /// Replaces the list from the time of the demotion, once all members in `--initial-cluster` run with that very flag.
+    async fn adopt_initial_cluster(&self) -> anyhow::Result<()> {
+        let (members, listed) = (self.members(), self.initial_cluster());
+        // The first members of a cluster that has grown agree on their old flag too.
+        if members == listed || listed.len() < members.len() {
+            return Ok(());
+        }
+        let agrees =
+            |report: Option<Report>| report.is_some_and(|report| report.initial_cluster == listed);
+        if self.ask_members(&listed).await.into_iter().all(agrees) {
+            self.remember(|following| following.members = listed)?;
+        }
+        Ok(())
+    }
+
+    /// Fails if one of these members has succeeded the primary already. Returns the reports of those that answer.
+    pub(crate) async fn check_not_promoted(
+        &self,
+        members: &[FirstMember],
+    ) -> anyhow::Result<Vec<Option<Report>>> {
+        let (own, reports) = (self.status().await?, self.ask_members(members).await);
+        for Report { status, .. } in reports.iter().flatten() {
+            if let Some(fork) = find_successor(&own, &status.forks) {
+                self.note_successor(&status.forks).await?;
+                bail!(
+                    "member {} belongs to cluster {}, which has replaced the primary already. Unless this member joins by \
+                     itself, delete its data, and add it to that cluster",
+                    status.member,
+                    fork.cluster_id
+                );
+            }
+        }
+        Ok(reports)
+    }
+
+    async fn ask_members(&self, members: &[FirstMember]) -> Vec<Option<Report>> {
+        let ask = async |member: &FirstMember| {
+            let body = timeout(PEER_TIMEOUT, self.peers.get(&member.peer_urls, REPORT_PATH)).await;
+            let report: Report = serde_json::from_slice(&body.ok()??).ok()?;
+            (report.status.member == member.name && report.status.site == self.config.site.name)
+                .then_some(report)
+        };
+        join_all(members.iter().map(ask)).await
+    }
+
+    /// Remembers the one of `forks` that replaces the followed cluster. Its members may be down during a later promotion.
+    pub(crate) async fn note_successor(&self, forks: &[Fork]) -> anyhow::Result<()> {
+        if !forks.is_empty()
+            && let Some(fork) = find_successor(&self.status().await?, forks)
+        {
+            self.remember(|following| _ = following.successor.get_or_insert_with(|| fork.clone()))?;
+        }
+        Ok(())
+    }
+
+    /// Remembers a revision of the other site, which a forced promotion must pass. A restore may have raised it.
+    pub(crate) fn note_revision(&self, revision: i64) -> anyhow::Result<()> {
+        let own = self.host.state().view.revision();
+        self.remember(|following| {
+            if revision.saturating_sub(own.max(following.used_revision)) > NOTABLE_LEAD {
+                following.used_revision = revision;
+            }
+        })
+    }
+}

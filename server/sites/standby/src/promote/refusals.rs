@@ -1,0 +1,178 @@
+//! What an attempt refuses before its first change.
+
+use anyhow::{anyhow, ensure};
+use process::format_error;
+use proto::cairnpb::Fork;
+use succession::{
+    fork::{first_revision, is_same_standby},
+    history,
+};
+
+use super::{Attempt, VOID_TOKEN};
+use crate::{hold::Report, record::Following, remote::WITHOUT_CLAIM_HINT};
+
+impl Attempt<'_> {
+    /// Returns the claim that the archive has already.
+    pub(super) async fn check_archive(&mut self) -> anyhow::Result<Option<Fork>> {
+        if !self.claims {
+            return Ok(None);
+        }
+        let check = self.standby.check_archive().await;
+        let check =
+            check.map_err(|error| anyhow!("{}. {WITHOUT_CLAIM_HINT}", format_error(&error)))?;
+        if let Some(claim) = &check.earlier {
+            let own = self.blank_fork();
+            ensure!(is_same_standby(claim, &own), describe_rival(claim, &own));
+        }
+        if !check.is_exclusive {
+            let warning = "the archive's store has no conditional writes: check that no other standby is promoted";
+            self.warnings.push(warning.to_owned());
+        }
+        Ok(check.earlier)
+    }
+
+    /// A full store still serves reads and deletions, which is better than a primary that is gone.
+    pub(super) async fn check_room(&mut self, is_forced: bool) -> anyhow::Result<()> {
+        let full = self
+            .reserved
+            .iter()
+            .find_map(|(member, report)| Some((&member.name, report.refusal.as_ref()?)));
+        if let Some((name, refusal)) = full {
+            let problem =
+                format!("the new cluster accepts no writes because of member {name}: {refusal}");
+            ensure!(is_forced, problem);
+            let primary = self
+                .standby
+                .members_of_source(self.standby.remote.ask().await.statuses);
+            ensure!(
+                !primary.iter().any(|(_, status)| status.has_leader),
+                problem
+            );
+            self.warnings.push(problem);
+        }
+        Ok(())
+    }
+
+    /// After `cairn migrate back`, etcd is the successor.
+    pub(super) fn check_migration_fence(&self) -> anyhow::Result<()> {
+        ensure!(
+            self.ignores_successors
+                || !self
+                    .reserved
+                    .iter()
+                    .any(|(_, report)| report.has_migration_fence),
+            "a migration has fenced the primary, so etcd may have replaced it. 'cairn migrate abort' lifts that fence. If \
+             the primary is gone, and you know that no etcd serves in its place, add --without-claim"
+        );
+        Ok(())
+    }
+
+    pub(super) fn check_histories(&self) -> anyhow::Result<()> {
+        for (member, Report { status, .. }) in &self.reserved {
+            // The newest copy is chosen by its index, which means nothing in another log.
+            for (_, Report { status: newer, .. }) in &self.reserved {
+                ensure!(
+                    newer.index < status.index
+                        || history::continues(&newer.histories, &status.histories, status.index)
+                            != Some(false),
+                    "the members {} and {} have copied different histories. Name those with the right data in --members",
+                    member.name,
+                    newer.member
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses a second successor of one cluster.
+    pub(super) fn check_successors(&mut self) -> anyhow::Result<()> {
+        let known = self.records().filter_map(|record| record.successor.clone());
+        let newest = known
+            .filter(|fork| !self.has_never_served(fork))
+            .max_by_key(first_revision);
+        if let Some(fork) = newest {
+            ensure!(
+                self.ignores_successors,
+                describe_rival(&fork, &self.blank_fork())
+            );
+            self.used_revision = first_revision(&fork);
+            self.warnings.push(format!(
+                "cluster {} of site {} was promoted before: keep it stopped",
+                fork.cluster_id, fork.site
+            ));
+        }
+        Ok(())
+    }
+
+    /// Whether a fork is that of an interrupted attempt: its members that are not here could form no quorum.
+    fn has_never_served(&self, fork: &Fork) -> bool {
+        let mut here = self
+            .reserved
+            .iter()
+            .filter(|(member, _)| fork.members.contains(member));
+        2 * here.clone().count() >= fork.members.len()
+            && here.any(|(_, report)| {
+                report.status.has_unfinished_promotion
+                    || report
+                        .record
+                        .as_ref()
+                        .is_none_or(|record| record.was_stopped)
+            })
+    }
+
+    /// To look for a token, a delayed member applies all that waits. It cannot take that back.
+    pub(super) async fn check_token_before_delay_ends(&self, token: &str) -> anyhow::Result<()> {
+        if self
+            .reserved
+            .iter()
+            .any(|(_, report)| report.status.delay_millis > 0)
+        {
+            let primary = self
+                .standby
+                .members_of_source(self.standby.remote.ask().await.statuses);
+            ensure!(
+                primary.is_empty() || primary.iter().any(|(_, status)| status.token == token),
+                VOID_TOKEN
+            );
+        }
+        Ok(())
+    }
+
+    /// The highest revision that another history is known to have reached, or 0 if that is not above `revision`.
+    pub(super) fn used_revision_above(&self, revision: i64) -> anyhow::Result<i64> {
+        let used = self
+            .records()
+            .map(|record| record.used_revision)
+            .fold(self.used_revision, i64::max);
+        if used <= revision {
+            return Ok(0);
+        }
+        ensure!(
+            self.records().count() == self.reserved.len(),
+            "the new cluster must begin above revision {used}, and some members are too old for that. Upgrade them"
+        );
+        Ok(used)
+    }
+
+    fn records(&self) -> impl Iterator<Item = &Following> {
+        self.reserved.iter().flat_map(|(_, report)| &report.record)
+    }
+}
+
+pub(super) fn describe_rival(rival: &Fork, own: &Fork) -> String {
+    let Fork {
+        site,
+        source,
+        cluster_id,
+        ..
+    } = rival;
+    let advice = if *site == own.site {
+        "Delete the data of these members, and add them to that cluster"
+    } else {
+        "Make this standby follow that site"
+    };
+    format!(
+        "site {site} has claimed the succession of cluster {source} already, as cluster {cluster_id}. {advice}. If it is \
+         gone for good, promote with --abandon {source} --without-claim"
+    )
+}
