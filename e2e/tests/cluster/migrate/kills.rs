@@ -5,7 +5,7 @@ use e2e::{
     client::status,
     etcdctl::assert_success,
     failpoints::died_at,
-    migration::{Migration, endpoints, migrate, stop_command},
+    migration::{Migration, endpoints, migrate, stop_command, successors},
 };
 
 use super::{Source, assert_fails, under_load::check_history, wait_until};
@@ -255,4 +255,66 @@ fn abort_lifts_only_with_consent_or_force() {
     migration.wait_for_all(|status| status["vote"]["phase"] == "Aborted");
     migration.cut_over(&source.servers);
     assert_eq!(assert_success(source.etcdctl("get key")), "key\n2\n");
+}
+
+#[test]
+fn failed_stop_leaves_no_process_and_can_be_repeated() {
+    let source = Source::start(Kind::Etcd35, 1, &[]);
+    let mut migration = source.follow(&[]);
+    let lock = source.folder.path().join("lock");
+    let stop = format!(
+        "trap '' TERM; exec 9> {}; flock 9; (sleep 60; true) >&- 2>&- & false",
+        lock.display()
+    );
+    assert_fails(
+        &migration.run("cutover", &["--stop-command", &stop]),
+        "accepts writes again",
+    );
+    std::fs::File::open(lock).unwrap().try_lock().unwrap();
+
+    let stop = format!("{}; false", stop_command(&source.servers));
+    assert_fails(
+        &migration.run("cutover", &["--stop-command", &stop]),
+        "Run this command again",
+    );
+    migration.cut_over(&source.servers);
+    source.wait_for_writes();
+}
+
+#[test]
+fn user_that_is_deleted_behind_the_fence_stays_deleted() {
+    let source = Source::start(Kind::Etcd35, 1, &[]);
+    assert_success(source.etcdctl("user add leaver:secret"));
+    let mut migration = source.follow(&[]);
+    let mut cutover = migration.spawn_cutover(&["--stop-command", "sleep 60"], "");
+    cutover.wait_for("Stopping the source");
+    assert_success(source.etcdctl("user delete leaver"));
+    assert!(!cutover.wait_for_exit().success());
+    assert!(
+        cutover.log().contains("users or roles have changed"),
+        "{}",
+        cutover.log()
+    );
+
+    migration.cut_over(&source.servers);
+    assert_fails(&source.etcdctl("user get leaver"), "not found");
+}
+
+#[test]
+fn repeated_cutover_knows_the_members_that_no_flag_names() {
+    let source = Source::start(Kind::Etcd35, 3, &[]);
+    let named = &source.servers[..1];
+    let migration = Migration::start(source.folder.path(), named, successors(named));
+    migration.wait_until_following();
+    let stop = format!("{}; kill -s KILL $PPID", stop_command(named));
+    migration
+        .spawn_cutover(&["--stop-command", &stop], "")
+        .wait_for_exit();
+
+    assert_ne!(
+        migration.run("cutover", &["--stop-command", "true"]).code,
+        0
+    );
+    assert!(!migration.new[0].is_ready());
+    source.wait_for_writes();
 }

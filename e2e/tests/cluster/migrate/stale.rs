@@ -1,9 +1,12 @@
 //! What a watch does not show, or cannot show any more: the follower notices it, and the new cluster has it.
 
+use std::{fs, process::Command};
+
 use e2e::{
-    Kind,
+    Etcdctl, Kind, Server,
     client::{channel, get, put, status},
     etcdctl::assert_success,
+    tool,
 };
 use proto::etcdserverpb::{
     PutRequest, RequestOp, TxnRequest, kv_client::KvClient, request_op::Request,
@@ -34,6 +37,64 @@ async fn delete_at_the_compacted_revision_is_not_missed() {
     migration.cut_over(&source.servers);
     assert_eq!(assert_success(source.etcdctl("get deleted")), "");
     assert_eq!(revision(&source).await, 3);
+}
+
+#[test]
+fn copy_of_a_wiped_source_is_saved() {
+    let mut source = Source::start(Kind::Etcd35, 1, &[]);
+    assert_success(source.etcdctl("put key precious"));
+    let migration = source.follow(&[]);
+    let folder = source.folder.path();
+    source.servers[0].kill();
+    fs::remove_dir_all(folder.join("old0")).unwrap();
+    source.servers[0].restart();
+    migration.wait_for_all(|status| status["problem"].to_string().contains("saved-copy.db"));
+
+    let mut restore = Command::new(tool("etcdutl"));
+    restore
+        .args([
+            "snapshot",
+            "restore",
+            "new0/saved-copy.db",
+            "--data-dir=data",
+        ])
+        .current_dir(folder);
+    assert_success(restore.output().unwrap().into());
+    let restored = Server::start(Kind::Etcd35, folder, &[]);
+    let value = Etcdctl::new(&tool("etcdctl"), restored.url()).run(&["get", "key"]);
+    assert_eq!(assert_success(value), "key\nprecious\n");
+
+    fs::remove_file(folder.join("new0/saved-copy.db")).unwrap();
+    migration.wait_until_following();
+}
+
+#[test]
+fn copy_is_saved_when_a_restore_raises_the_revision() {
+    let mut source = Source::start(Kind::Etcd35, 1, &[]);
+    let folder = source.folder.path().to_owned();
+    assert_success(source.etcdctl(&format!("snapshot save {}/backup.db", folder.display())));
+    for _ in 0..20 {
+        assert_success(source.etcdctl("put key precious"));
+    }
+    let member = assert_success(source.etcdctl("member list"));
+    let peer_url = member.split(", ").nth(3).unwrap();
+    let mut migration = source.follow(&[]);
+
+    migration.new[0].kill();
+    source.servers[0].kill();
+    fs::remove_dir_all(folder.join("old0")).unwrap();
+    let arguments = format!(
+        "snapshot restore backup.db --name=old0 --data-dir=old0 --initial-cluster=old0={peer_url} \
+         --initial-advertise-peer-urls={peer_url} --bump-revision=1000 --mark-compacted"
+    );
+    let output = Command::new(tool("etcdutl"))
+        .args(arguments.split(' '))
+        .current_dir(folder)
+        .output();
+    assert_success(output.unwrap().into());
+    source.servers[0].restart();
+    migration.new[0].relaunch();
+    migration.wait_for_all(|status| status["problem"].to_string().contains("saved-copy.db"));
 }
 
 #[test]

@@ -128,6 +128,9 @@ pub struct Status {
     pub members: BTreeMap<String, Vec<String>>,
     /// `None` until the follower has reached the source.
     pub clusters: Option<Clusters>,
+    /// Client URLs of the source's members, as of the last attempt. Flags may name only some, and all must stop.
+    #[serde(default)]
+    pub source_urls: Vec<String>,
     /// What the follower is doing.
     pub activity: Activity,
     /// The revision of its copy; 0 without one.

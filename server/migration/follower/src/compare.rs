@@ -6,7 +6,7 @@
 use std::{convert::Infallible, time::Duration};
 
 use anyhow::anyhow;
-use cutover::{Attempt, Contents, Fence, Phase};
+use cutover::{Attempt, Contents, Fence, Phase, Vote};
 use datadir::{check_disk, folder_of};
 use mvcc::Engine;
 use tokio::time::{sleep, timeout};
@@ -22,6 +22,8 @@ use crate::{
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after a failure behind the fence.
 const FENCED_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How often users are compared while the source is being stopped.
+const USERS_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause before unequal hashes are compared again. etcd's hash of a store without keys changes while it compacts.
 const SECOND_HASH_DELAY: Duration = Duration::from_secs(1);
 /// Up to this many leases are all looked up again behind the fence, because a client may have granted an ID again with
@@ -39,7 +41,11 @@ impl Follower {
             let delay = match result {
                 Ok(()) => {
                     self.report(Task::Compare, None);
-                    COMPACTION_INTERVAL
+                    if self.vote().phase == Phase::Holding {
+                        USERS_INTERVAL
+                    } else {
+                        COMPACTION_INTERVAL
+                    }
                 }
                 Err(Interruption::Retry(error)) => {
                     self.report(Task::Compare, Some(&error));
@@ -57,6 +63,9 @@ impl Follower {
 
     async fn compare_once(&self) -> Result<(), Interruption> {
         let status = self.status();
+        if status.vote.phase == Phase::Holding {
+            return self.abort_if_users_changed(status.vote).await;
+        }
         if status.vote.is_holding() || (status.verified.is_some() && !status.is_pausing) {
             return Ok(());
         }
@@ -92,6 +101,23 @@ impl Follower {
         Ok(())
     }
 
+    /// The fence does not stop changes of users.
+    async fn abort_if_users_changed(&self, vote: Vote) -> Result<(), Interruption> {
+        let source = self.whole_source.lock().clone();
+        let cluster_id = self.status().clusters.map(|clusters| clusters.source);
+        match async {
+            self.compare_auth(&source.choose_voter(cluster_id).await?)
+                .await
+        }
+        .await
+        {
+            Err(Interruption::Stale(reason)) => Ok(self.abort(vote, reason)?),
+            // The source is expected to stop.
+            Err(Interruption::Retry(_)) => Ok(()),
+            result => result,
+        }
+    }
+
     /// Does all that can be done before the fence, and refuses a member that could not serve afterwards.
     async fn prepare(&self, voter: &Voter) -> Result<(), Interruption> {
         let size = self
@@ -103,6 +129,10 @@ impl Follower {
             check_disk(folder, 0)?;
         }
 
+        // The operator sees the pods end, and then gives their names to the new cluster.
+        if self.config.guard.is_none() {
+            self.set_source_urls(voter.member_urls().await?);
+        }
         self.compare_auth(voter).await?;
         self.compare_hashes(voter).await?;
         let leases = voter.leases(voter.lease_ids().await?).await?;

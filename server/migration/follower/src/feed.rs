@@ -29,6 +29,7 @@ const MAX_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// The engine is flushed after this many bytes of events. A follower has no log, and fetches the rest again after a crash.
 const FLUSH_AT_BYTES: usize = 16 << 20;
+const SOURCE_IS_BEHIND: &str = "the source is behind the copy, as after a restore";
 
 /// How long a watch may be silent. It doubles with each stall at the same revision: etcd's time to cut a revision into
 /// fragments grows with the square of its events, so a watch that starts over too soon would never get a large one.
@@ -60,6 +61,7 @@ impl Follower {
         loop {
             let snapshots_before = self.progress.lock().snapshots;
             let Err(interruption) = self.load_and_follow().await;
+            let was_ahead = matches!(interruption, Interruption::Stale(SOURCE_IS_BEHIND));
             let problem = match interruption {
                 Interruption::Fatal(error) => return error,
                 Interruption::Retry(error) => error,
@@ -93,12 +95,19 @@ impl Follower {
             while self.vote().is_holding() {
                 sleep(MIN_LOAD_DELAY).await;
             }
+            while let Err(Interruption::Retry(error) | Interruption::Fatal(error)) =
+                self.save_copy_if_ahead(was_ahead).await
+            {
+                self.report(Task::Feed, Some(&error));
+                sleep(MIN_LOAD_DELAY).await;
+            }
             drop(self.replica.take().await);
             self.revision.send_replace(0);
         }
     }
 
     async fn load_and_follow(&self) -> Result<Infallible, Interruption> {
+        self.check_no_saved_copy()?;
         let events = if self.replica.exists() {
             None
         } else {
@@ -154,9 +163,7 @@ impl Follower {
         let voter = self.choose_voter().await?;
         let revision = *self.revision.borrow();
         if voter.revision().await? < revision {
-            return Err(Interruption::Stale(
-                "the source is behind the copy, as after a restore",
-            ));
+            return Err(Interruption::Stale(SOURCE_IS_BEHIND));
         }
         Ok(voter.watch(revision).await?)
     }

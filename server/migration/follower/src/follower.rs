@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 use anyhow::{Context, bail, ensure};
 use axum::Router;
+use client::Members;
 use config::{Config, Follow};
 use cutover::{Activity, ClusterId, Clusters, Status, Vote};
 use datadir::{DataPaths, create_private_folder, has_data, prepare_log_folder, with_password};
@@ -66,6 +67,8 @@ pub(crate) struct Progress {
     pub survey: Option<(Instant, Option<String>)>,
     /// When the source last answered a linearizable read.
     pub last_contact: Option<Instant>,
+    /// A raft index that the source has shown since the copy was begun.
+    pub source_index: u64,
     /// The number of snapshots that the source has begun to send.
     pub snapshots: u64,
     /// The bytes of the events since the last flush.
@@ -77,6 +80,8 @@ pub struct Follower {
     pub(crate) config: Config,
     pub(crate) paths: DataPaths,
     pub(crate) source: Source,
+    /// The same with the members that the flags do not name.
+    pub(crate) whole_source: Mutex<Source>,
     pub(crate) peers: peer::Client,
     pub(crate) replica: SharedReplica,
     pub(crate) progress: Mutex<Progress>,
@@ -159,11 +164,15 @@ impl Follower {
             },
             ..Progress::default()
         };
+        let follow = follow.clone();
+        let client =
+            Members::with_changing_password(move || with_password(&follow, "--cairn-follow"));
+        let source = Source::of(client.context("--cairn-follow cannot be used")?);
         let follower = Self {
             config: config.clone(),
             paths: DataPaths::of(config),
-            source: Source::new(&with_password(follow, "--cairn-follow")?)
-                .context("--cairn-follow cannot be used")?,
+            whole_source: Mutex::new(source.clone()),
+            source,
             peers,
             replica: SharedReplica::default(),
             progress: Mutex::new(progress),
@@ -201,6 +210,8 @@ impl Follower {
             // The earlier attempts were those of another cluster.
             record.vote = Vote::default();
         }
+        self.set_source_urls(record.source_urls);
+        self.progress.lock().source_index = record.source_index;
         let mut progress = self.progress.lock();
         progress.max_pause_millis = record.max_pause_millis;
         progress.status.clusters = Some(clusters);
@@ -245,6 +256,13 @@ impl Follower {
         }
     }
 
+    pub(crate) fn set_source_urls(&self, urls: Vec<String>) {
+        let mut source = self.source.clone();
+        source.add_members(&urls);
+        *self.whole_source.lock() = source;
+        self.progress.lock().status.source_urls = urls;
+    }
+
     pub(crate) fn vote(&self) -> Vote {
         self.progress.lock().status.vote
     }
@@ -276,6 +294,18 @@ impl Follower {
         let voter = voter.await?;
 
         let mut progress = self.progress.lock();
+        // A new log begins near zero, so a rough bound is enough, and it needs few writes.
+        if voter.status.raft_index
+            > progress
+                .source_index
+                .saturating_add(progress.source_index / 8)
+        {
+            progress.source_index = voter.status.raft_index;
+            if let Some(mut record) = Record::read(&self.paths)? {
+                record.source_index = progress.source_index;
+                record.write(&self.paths)?;
+            }
+        }
         if progress.status.clusters.is_none() {
             let clusters = self.clusters_for(voter.cluster_id())?;
             let record = Record {
@@ -283,6 +313,8 @@ impl Follower {
                 members: progress.status.members.clone(),
                 vote: Vote::default(),
                 max_pause_millis: 0,
+                source_urls: Vec::new(),
+                source_index: progress.source_index,
             };
             record.write(&self.paths).map_err(Interruption::Fatal)?;
             progress.status.clusters = Some(clusters);

@@ -7,6 +7,7 @@
 use std::{
     fs::{self, File},
     io::{Read, Seek, Write},
+    os::unix::fs::OpenOptionsExt,
     path::Path,
     sync::Arc,
 };
@@ -15,7 +16,7 @@ use anyhow::{Context, ensure};
 use bytesize::ByteSize;
 use contract::room;
 use cutover::Activity;
-use datadir::check_disk;
+use datadir::{check_disk, sync_folder};
 use prost::Message;
 use proto::{etcdserverpb::WatchResponse, mvccpb::Event};
 use snapshot::Snapshot;
@@ -31,12 +32,67 @@ use crate::{
 
 /// The downloaded snapshot, in the folder for snapshots.
 const DOWNLOAD_FILE: &str = "source.db";
+/// The snapshot of a copy that had more than its source, in the data directory.
+const SAVED_FILE: &str = "saved-copy.db";
 /// Engines are named after a raft index. A copy has none, and takes one below all of the new log.
 const ENGINE_INDEX: u64 = 1;
 
 impl Follower {
+    /// A source that is behind was wiped or restored, so the copy may have the last of its data.
+    pub(crate) async fn save_copy_if_ahead(&self, was_ahead: bool) -> Result<(), Interruption> {
+        let (folder, revision) = (self.config.data_dir.clone(), *self.revision.borrow());
+        let path = folder.join(SAVED_FILE);
+        if revision == 0
+            || path.exists()
+            || !(was_ahead || self.has_source_gone_back(revision).await?)
+        {
+            return Ok(());
+        }
+        let save = move |replica: &mut Replica| {
+            let view = replica.view();
+            check_disk(&folder, view.size().unsigned_abs())?;
+            let draft = path.with_extension("part");
+            let file = File::options()
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(0o600)
+                .open(&draft)?;
+            snapshot::write_with_checksum(&snapshot::State(view.snapshot()), &file)?;
+            file.sync_all()?;
+            fs::rename(draft, path)?;
+            anyhow::Ok(sync_folder(&folder)?)
+        };
+        self.replica
+            .with(|replica| {
+                save(replica).context("the source is behind the copy, which could not be saved")
+            })
+            .await
+    }
+
+    /// A restore can raise the revision, but it begins a new log.
+    async fn has_source_gone_back(&self, revision: i64) -> Result<bool, Interruption> {
+        let known_index = self.progress.lock().source_index;
+        let voter = self.choose_voter().await?;
+        Ok(voter.revision().await? < revision
+            || voter.current_status().await?.raft_index < known_index)
+    }
+
+    /// A later copy could not be saved beside it.
+    pub(crate) fn check_no_saved_copy(&self) -> anyhow::Result<()> {
+        let saved = self.config.data_dir.join(SAVED_FILE);
+        ensure!(
+            !saved.exists(),
+            "the source has lost writes: it was wiped or restored. The snapshot {} has them. Restore the source from it \
+             if you need them, and move it away to follow again",
+            saved.display()
+        );
+        Ok(())
+    }
+
     /// Replaces the copy. Returns the watch that continues it, unless that has failed meanwhile.
     pub(crate) async fn load(&self) -> Result<Option<Events>, Interruption> {
+        self.progress.lock().source_index = 0;
         let folder = self.paths.snapshot_folder();
         let file = folder.join(DOWNLOAD_FILE);
         let voter = self.choose_voter().await?;

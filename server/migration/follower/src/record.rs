@@ -20,6 +20,12 @@ pub(crate) struct Record {
     pub vote: Vote,
     /// How long the source may stay fenced in the attempt of `vote`.
     pub max_pause_millis: u64,
+    /// As in the status.
+    #[serde(default)]
+    pub source_urls: Vec<String>,
+    /// A raft index that the source has reached.
+    #[serde(default)]
+    pub source_index: u64,
 }
 
 impl Record {

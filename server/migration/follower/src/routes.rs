@@ -41,6 +41,7 @@ pub(crate) fn promoted(name: &str, record: Record) -> Router {
     let status = Status {
         name: name.to_owned(),
         members: record.members,
+        source_urls: record.source_urls,
         clusters: Some(record.clusters),
         activity: Activity::Promoted,
         revision: handover.contents.revision,

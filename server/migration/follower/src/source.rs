@@ -12,10 +12,11 @@ use futures::{
 };
 use proto::etcdserverpb::{
     AlarmRequest, AlarmType, AuthStatusRequest, AuthenticateRequest, HashKvRequest, HashKvResponse,
-    LeaseLeasesRequest, LeaseTimeToLiveRequest, RangeRequest, RangeResponse, SnapshotResponse,
-    StatusResponse, WatchCreateRequest, WatchRequest, alarm_request::AlarmAction,
-    auth_client::AuthClient, kv_client::KvClient, lease_client::LeaseClient,
-    maintenance_client::MaintenanceClient, watch_client::WatchClient, watch_request::RequestUnion,
+    LeaseLeasesRequest, LeaseTimeToLiveRequest, MemberListRequest, RangeRequest, RangeResponse,
+    SnapshotResponse, StatusResponse, WatchCreateRequest, WatchRequest, alarm_request::AlarmAction,
+    auth_client::AuthClient, cluster_client::ClusterClient, kv_client::KvClient,
+    lease_client::LeaseClient, maintenance_client::MaintenanceClient, watch_client::WatchClient,
+    watch_request::RequestUnion,
 };
 use state::{Leases, Version, version::SERVER};
 use tokio::time::sleep;
@@ -84,9 +85,21 @@ impl Source {
     /// # Errors
     /// An endpoint is invalid, or the certificates cannot be read.
     pub fn new(settings: &config::Client) -> anyhow::Result<Self> {
-        let client = Members::new(settings)?;
+        Members::new(settings).map(Self::of)
+    }
+
+    pub(crate) fn of(client: Members) -> Self {
         let members = client.configured().to_vec();
-        Ok(Self { client, members })
+        Self { client, members }
+    }
+
+    /// Adds the members at those URLs that are new.
+    pub fn add_members(&mut self, urls: &[String]) {
+        for url in urls {
+            if !self.members.iter().any(|member| member.endpoint == *url) {
+                self.members.extend(self.client.at(url));
+            }
+        }
     }
 
     /// Chooses a member that knows a leader. It avoids the leader, because a hash or a snapshot slows a member down.
@@ -176,6 +189,27 @@ impl Voter {
             KvClient::new(channel).range(request).await
         });
         Ok(response.await?.into_inner())
+    }
+
+    /// The client URLs in the member list at which this cluster answers. Others, such as `localhost`, may lead anywhere.
+    pub(crate) async fn member_urls(&self) -> anyhow::Result<Vec<String>> {
+        let list = self.send(MemberListRequest::default(), async |channel, request| {
+            ClusterClient::new(channel).member_list(request).await
+        });
+        let urls = list
+            .await?
+            .members
+            .into_iter()
+            .flat_map(|member| member.client_ur_ls);
+        let confirm = async |url: String| {
+            let status = self.client.status(&self.client.at(&url).ok()?).await.ok()?;
+            (status.header?.cluster_id == self.cluster_id().0).then_some(url)
+        };
+        Ok(join_all(urls.map(confirm))
+            .await
+            .into_iter()
+            .flatten()
+            .collect())
     }
 
     /// The cluster's revision, by a linearizable read. Afterwards this member has applied all earlier requests.

@@ -97,6 +97,8 @@ impl Follower {
             members: progress.status.members.clone(),
             vote,
             max_pause_millis: progress.max_pause_millis,
+            source_urls: progress.status.source_urls.clone(),
+            source_index: progress.source_index,
         };
         record.write(&self.paths)?;
         info!(attempt = vote.attempt, phase = ?vote.phase, "the cut-over has reached a new phase");
@@ -191,7 +193,8 @@ impl Follower {
         }
 
         let observe = async {
-            let voter = self.source.choose_voter(Some(clusters.source)).await?;
+            let source = self.whole_source.lock().clone();
+            let voter = source.choose_voter(Some(clusters.source)).await?;
             anyhow::Ok((voter.current_status().await?, voter))
         };
         let Ok(Ok((status, voter))) = timeout(SOURCE_TIMEOUT, observe).await else {
@@ -223,7 +226,8 @@ impl Follower {
             Some(_) => POD_STOPPED_AFTER,
             None => STOPPED_AFTER,
         };
-        self.source.running_endpoints(timeout).await.is_empty()
+        let source = self.whole_source.lock().clone();
+        source.running_endpoints(timeout).await.is_empty()
     }
 
     /// The votes of all members of the new cluster.

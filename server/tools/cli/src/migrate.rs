@@ -8,6 +8,7 @@ mod back;
 mod cutover;
 mod followers;
 mod report;
+mod stop;
 
 use std::{
     io::{self, Write},

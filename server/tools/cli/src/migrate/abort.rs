@@ -23,6 +23,7 @@ pub(super) async fn run(source: &Client, followers: Option<&Client>) -> anyhow::
     };
 
     let followers = Followers::find(followers).await?;
+    let source = followers.complete(source);
     let answers = followers.ask(None).await;
     let attempts = answers.statuses().map(|status| status.vote.attempt);
     let remaining = abort_up_to(&source, &followers, attempts.max().unwrap_or_default()).await?;

@@ -8,7 +8,7 @@ use cutover::{
     Attempt, Clusters, Contents, Fence, Handover, MAX_LAG, Outcome, Plan, Request, Status, decide,
     plan,
 };
-use follower::{STOPPED_AFTER, Source, alarms_of, survey::Survey};
+use follower::{Alarm, STOPPED_AFTER, Source, alarms_of, survey::Survey};
 use process::{format_error, signals::ShutdownSignals};
 use tokio::{
     process::Command,
@@ -20,6 +20,7 @@ use super::{
     followers::{Answers, Followers},
     print,
     report::{describe_activity, describe_refusals},
+    stop::Descendants,
 };
 
 /// How often followers are asked while writes are paused, and before that.
@@ -62,24 +63,20 @@ pub(super) async fn run(settings: &Cutover) -> anyhow::Result<()> {
     let followers = Followers::find(&settings.followers).await?;
     let mut coordinator = Coordinator {
         settings,
-        source: Source::new(&settings.source)?,
+        source: followers.complete(Source::new(&settings.source)?),
         clusters: followers.clusters()?,
         followers,
         stage: Stage::Preparing,
         fenced_at: None,
     };
 
-    let voter = coordinator
-        .source
-        .choose_voter(Some(coordinator.clusters.source))
-        .await;
-    let status = async { voter.ok()?.current_status().await.ok() }.await;
+    let alarms = coordinator.read_alarms().await;
     let answers = coordinator.followers.ask(None).await;
-    let (attempt, is_new) = match plan(&answers.peers(), status.is_some()) {
+    let (attempt, is_new) = match plan(&answers.peers(), alarms.is_some()) {
         Plan::Finish(attempt) => (attempt, false),
         Plan::Begin(attempt) => {
-            let is_fenced = status
-                .is_some_and(|status| has_fence_for(&alarms_of(&status), coordinator.clusters));
+            let is_fenced =
+                alarms.is_some_and(|alarms| has_fence_for(&alarms, coordinator.clusters));
             if is_fenced || answers.statuses().any(|status| status.vote.is_holding()) {
                 print("Aborting an earlier cut-over");
                 abort_up_to(&coordinator.source, &coordinator.followers, attempt - 1).await?;
@@ -97,11 +94,16 @@ pub(super) async fn run(settings: &Cutover) -> anyhow::Result<()> {
     if decide(attempt, &answers.peers()) == Some(Outcome::Committed) {
         coordinator.check_source_stays_stopped().await?;
     } else {
-        let result = tokio::select! {
-            result = coordinator.pause_and_stop(attempt, is_new) => result,
+        let descendants = Descendants::adopt().context("could not prepare for --stop-command")?;
+        let result = tokio::select! { result = coordinator.pause_and_stop(attempt, is_new) => result,
             () = signals.recv() => Err(anyhow!("interrupted")),
         };
         if let Err(error) = result {
+            for process in descendants.end().await {
+                print(&format!(
+                    "Warning: process {process} of --stop-command still runs, and may stop the source. End it"
+                ));
+            }
             let outcome = coordinator.give_up(attempt).await;
             let outcome = outcome.map_or_else(|error| format_error(&error), str::to_owned);
             bail!(
@@ -119,10 +121,25 @@ pub(super) async fn run(settings: &Cutover) -> anyhow::Result<()> {
 }
 
 impl Coordinator<'_> {
+    /// The alarms of the source; `None` if it has no quorum.
+    async fn read_alarms(&self) -> Option<Vec<Alarm>> {
+        let voter = self
+            .source
+            .choose_voter(Some(self.clusters.source))
+            .await
+            .ok()?;
+        Some(alarms_of(&voter.current_status().await.ok()?))
+    }
+
     /// Refuses what `cairn migrate check` refuses, and finds all members of the source.
     async fn check_source(&mut self) -> anyhow::Result<()> {
         print("Checking the source");
-        let survey = Survey::take(self.source.clone(), self.settings.drop_v2_keys).await?;
+        // An address from an earlier attempt may lead elsewhere by now.
+        let survey = Survey::take(
+            Source::new(&self.settings.source)?,
+            self.settings.drop_v2_keys,
+        )
+        .await?;
         let expected = self.clusters.source;
         if let Some(found) = survey.cluster_id.filter(|found| *found != expected) {
             bail!(
@@ -341,7 +358,18 @@ impl Coordinator<'_> {
                 );
                 remaining.context("the source may be fenced until it has a quorum again")?
             }
-            Stage::Holding => abort_up_to(&self.source, &self.followers, attempt).await?,
+            Stage::Holding => {
+                // An abort cannot make a stopped source serve, and would keep the followers from it too.
+                let has_quorum = self.read_alarms().await.is_some();
+                let peers = self.followers.ask(None).await.peers();
+                if !has_quorum && plan(&peers, has_quorum) == Plan::Finish(attempt) {
+                    return Ok(
+                        "the source has no quorum, and the followers have its final state. Run this command again to \
+                         finish. Or start the source's members: the followers then lift the fence",
+                    );
+                }
+                abort_up_to(&self.source, &self.followers, attempt).await?
+            }
         };
         ensure!(
             remaining.is_empty(),

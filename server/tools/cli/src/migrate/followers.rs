@@ -4,6 +4,7 @@ use anyhow::{Context, bail, ensure};
 use client::{Member, Members};
 use config::Client;
 use cutover::{Clusters, PATH, Peer, Request, Status};
+use follower::Source;
 use futures::future::join_all;
 
 /// All members of the new cluster.
@@ -61,6 +62,12 @@ impl Followers {
         self.first
             .clusters
             .with_context(|| format!("{name} has not reached the source yet: {problem}"))
+    }
+
+    /// The source, with the members that the followers have found in an earlier attempt.
+    pub fn complete(&self, mut source: Source) -> Source {
+        source.add_members(&self.first.source_urls);
+        source
     }
 
     /// Sends a request to all members, or only asks for their statuses.
