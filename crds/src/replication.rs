@@ -139,7 +139,7 @@ pub struct ReplicationStatus {
     /// The successor for which the operator has fenced it. The operator lifts only such a fence.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub demoted_for: Option<String>,
-    /// For a standby: etcd's ID of the cluster that it follows, in hexadecimal.
+    /// In hexadecimal: the ID of the cluster that it follows, or is superseded by.
     #[serde(
         default,
         skip_serializing_if = "Option::is_none",

@@ -4706,7 +4706,7 @@ spec:
                     nullable: true
                     type: string
                   followedClusterID:
-                    description: "For a standby: etcd's ID of the cluster that it follows, in hexadecimal."
+                    description: "In hexadecimal: the ID of the cluster that it follows, or is superseded by."
                     nullable: true
                     type: string
                   lastPromotion:

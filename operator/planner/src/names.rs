@@ -34,7 +34,7 @@ pub const TEMPLATE_SINCE: &str = "cairn.dev/template-since";
 /// Annotation of an EtcdCluster: each new value triggers a rolling restart. On a pod: the value that it was created
 /// with.
 pub const RESTART: &str = "cairn.dev/restart";
-/// Annotation with the ID of a superseded cluster. Its members then delete their data, and become a standby.
+/// Annotation with the ID of a superseded cluster. Its members then set their data aside, and become a standby.
 pub const REJOIN: &str = "cairn.dev/rejoin";
 /// Annotation of a bootstrap record: UID of the PVC that it was written for. If the PVC has another UID, the volume was
 /// replaced, and the operator does not rewrite the record.

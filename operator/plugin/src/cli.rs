@@ -72,7 +72,7 @@ pub enum Command {
     Demote(DemoteArgs),
     /// Make a standby the primary: with the token of the demoted primary, or by force.
     Promote(PromoteArgs),
-    /// Delete the data of a primary that another site has replaced, and make it a standby.
+    /// Make a standby of a primary that another site has replaced. Its old data stays on its volumes.
     Rejoin {
         #[command(flatten)]
         target: Target,

@@ -50,10 +50,15 @@ pub fn refusal(cluster: &EtcdCluster) -> Option<String> {
 /// The line about the site in the output of `status`.
 pub fn describe(cluster: &EtcdCluster) -> Option<String> {
     let status = status(cluster)?;
+    let relation = if status.role == SiteRole::Superseded {
+        "by"
+    } else {
+        "of"
+    };
     let followed = status
         .followed_cluster_id
         .as_ref()
-        .map(|id| format!(" of cluster {id}"));
+        .map(|id| format!(" {relation} cluster {id}"));
     let token = status
         .token
         .as_ref()
@@ -131,11 +136,11 @@ pub async fn demote(session: &Session, args: &DemoteArgs) -> Result<()> {
 }
 
 fn plan_promotion(cluster: &EtcdCluster, args: &PromoteArgs) -> Result<Change> {
-    require_role(
-        cluster,
-        &[SiteRole::Standby],
-        "Run this against the standby",
-    )?;
+    let allowed: &[SiteRole] = match args.abandon {
+        Some(_) => &[SiteRole::Standby, SiteRole::Superseded],
+        None => &[SiteRole::Standby],
+    };
+    require_role(cluster, allowed, "Run this against the standby")?;
     let followed = status(cluster).and_then(|status| status.followed_cluster_id.as_ref());
     let followed = followed.context("the standby has no copy yet")?;
     let named = args
@@ -144,7 +149,7 @@ fn plan_promotion(cluster: &EtcdCluster, args: &PromoteArgs) -> Result<Change> {
         .map(|token| token.split('.').nth(1).unwrap_or_default());
     ensure!(
         named.or(args.abandon.as_deref()) == Some(followed),
-        "this is a standby of cluster {followed}, and the token or --abandon names another one"
+        "the other site has cluster {followed}, and the token or --abandon names another one"
     );
     // A merge patch removes the fields that are null.
     let promotion = json!({

@@ -31,7 +31,8 @@ fn sites_switch_there_and_back_and_survive_a_loss() {
 
     fixture.create_both_sites(&s3_address);
     fixture.switch_there_and_back();
-    fixture.promote_by_force_and_rejoin();
+    fixture.promote_by_force();
+    fixture.return_to_old_site_and_rejoin();
 }
 
 impl Fixture {
@@ -200,22 +201,23 @@ impl Fixture {
         self.wait_condition("db", "BackupHealthy", "True");
     }
 
-    fn promote_by_force_and_rejoin(&self) {
+    fn hibernate_site(&self, namespace: &str, is_on: bool) {
+        let patch = json!({ "spec": { "hibernated": is_on } });
+        self.run_ok(&format!(
+            "kubectl -n {namespace} patch etcd db --type=merge --patch '{patch}'"
+        ));
+        if is_on {
+            self.run_ok(&format!("kubectl -n {namespace} wait --for=delete pod -l app.kubernetes.io/component=member --timeout=4m"));
+        }
+    }
+
+    fn promote_by_force(&self) {
         // The standby is down while the primary takes its last write, and the archiver is stopped.
-        let hibernate = |namespace: &str, is_on: bool| {
-            let patch = json!({ "spec": { "hibernated": is_on } });
-            self.run_ok(&format!(
-                "kubectl -n {namespace} patch etcd db --type=merge --patch '{patch}'"
-            ));
-            if is_on {
-                self.run_ok(&format!("kubectl -n {namespace} wait --for=delete pod -l app.kubernetes.io/component=member --timeout=4m"));
-            }
-        };
         let revision = self.run_ok(
             "kubectl cairn -n prod etcdctl db put kept yes -w fields | grep Revision | tr -dc 0-9",
         );
         self.wait_for_output(WEST, "get kept --consistency=s", "yes");
-        hibernate(WEST, true);
+        self.hibernate_site(WEST, true);
         self.patch("db", r#"{"spec":{"paused":true}}"#);
         self.wait_status("db", "the pause", TIMEOUT, |status| {
             status["phase"] == "Paused"
@@ -224,7 +226,7 @@ impl Fixture {
         self.etcdctl("db", &["put", "lost-key", "yes"]);
         self.run_ok("kubectl -n prod scale statefulset --all --replicas=0");
         self.wait_no_pods("db");
-        hibernate(WEST, false);
+        self.hibernate_site(WEST, false);
         self.run_ok("kubectl -n west wait statefulset --all --for=jsonpath=.status.readyReplicas=1 --timeout=4m");
 
         let old_id = text(&self.status("db")["clusterID"]);
@@ -261,12 +263,27 @@ impl Fixture {
             lost.contains("lost-key") && !lost.contains("kept"),
             "{lost}"
         );
+    }
+
+    fn return_to_old_site_and_rejoin(&self) {
+        self.hibernate_site(WEST, true);
+        let lost_id = text(&self.status("db")["replication"]["followedClusterID"]);
+        self.run_plugin(&format!("promote db --abandon {lost_id} {}", WAIT.1));
+        self.wait_for_role(NS, "Primary");
+        self.wait_for_output(NS, "get lost-key", "yes");
+        self.wait_for_output(NS, "put fifth from-east", "OK");
+
+        self.hibernate_site(WEST, false);
+        self.wait_for_role(WEST, "Superseded");
         self.run_doc_command(
             "docs/troubleshooting/lost-site.md",
             "kubectl cairn rejoin",
-            &[AT_EAST, WAIT],
+            &[(AT_EAST.0, AT_WEST.1), WAIT],
         );
-        self.wait_for_role(NS, "Standby");
-        self.wait_for_output(NS, "get fourth --consistency=s", "from-west");
+        self.wait_for_role(WEST, "Standby");
+        self.wait_for_output(WEST, "get fifth --consistency=s", "from-east");
+        let logs =
+            self.run_ok("kubectl -n west logs -l app.kubernetes.io/component=member --tail=-1");
+        assert_contains(&logs, &["member.superseded"]);
     }
 }

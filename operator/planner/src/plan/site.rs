@@ -5,7 +5,7 @@
 //! | Primary | The usual rules decide. | Fence it for the successor. |
 //! | Fenced | Lift the fence, if it is the operator's. | Wait until the members see the successor. |
 //! | Standby | Promote it, if the spec names its source. | Keep its members running. |
-//! | Superseded | Report it. | Give up its data, if an annotation names it. |
+//! | Superseded | Promote it, if the spec abandons its successor. | Set its data aside, if an annotation names it. |
 //!
 //! Each request can be repeated, so the operator may die at any step. It never calls the other site.
 
@@ -19,9 +19,9 @@ use crds::{
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use proto::cairnpb::{
-    FirstMember, Promote, Rejoin, SiteStatus, Unfence, promote::Way, site_change::Change,
+    FirstMember, Fork, Promote, Rejoin, SiteStatus, Unfence, promote::Way, site_change::Change,
 };
-use succession::{Fence, Token};
+use succession::{Fence, Token, fork::follows_promoted_cluster, history};
 
 use super::{
     EtcdStep, Facts, RecordStep, Step, Verdict, VolumeStep, backup::maintain_backups,
@@ -62,6 +62,12 @@ fn newest_standby<'a>(facts: &Facts<'a>) -> Option<(i64, &'a SiteStatus)> {
     copies
         .max_by_key(|(_, site)| site.index)
         .map(|(number, site)| (*number, site))
+}
+
+/// A member that knows the successor of its cluster, and that successor.
+fn superseded_member<'a>(facts: &Facts<'a>) -> Option<(i64, &'a SiteStatus, &'a Fork)> {
+    let mut sites = facts.observed.sites.iter();
+    sites.find_map(|(number, site)| Some((*number, site, site.successor.as_ref()?)))
 }
 
 /// Writes `status.replication`.
@@ -106,7 +112,9 @@ pub(super) fn record_role(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
     }
 
     if role != SiteRole::Standby {
-        (replication.followed_cluster_id, replication.progress) = (None, None);
+        let successor = superseded_member(facts).filter(|_| role == SiteRole::Superseded);
+        replication.followed_cluster_id = successor.map(|(.., fork)| fork.cluster_id.clone());
+        replication.progress = None;
     } else if let Some((_, site)) = newest_standby(facts) {
         replication.followed_cluster_id = Some(site.cluster_id.clone());
         let is_recent = replication.progress.as_ref().is_some_and(|progress| {
@@ -178,12 +186,42 @@ pub(super) fn adopt_promoted_cluster(facts: &Facts<'_>) -> Option<Verdict> {
             volume.preconditions.clone(),
         ));
         (!deferred::is_deferred(facts, step.name())).then_some(step)
-    })?;
+    });
     Some(Verdict::working(
-        step,
+        step.or_else(|| bring_back_late_member(facts, site))?,
         "Promoting",
         "recording the promotion on the members' objects",
     ))
+}
+
+/// A member that was down while its site replaced its own successor goes the same way. The new cluster then takes it in.
+fn bring_back_late_member(facts: &Facts<'_>, active: &SiteStatus) -> Option<Step> {
+    let observed = facts.observed;
+    let fork = active
+        .forks
+        .last()
+        .filter(|fork| fork.cluster_id == active.cluster_id)?;
+    observed.sites.iter().find_map(|(number, late)| {
+        let is_unaware = !observed.is_standby_member(*number)
+            && late.cluster_id != fork.source
+            && history::is_same(history::ids(&late.histories), &fork.source_history);
+        let change = match &late.successor {
+            Some(successor) if successor.cluster_id == fork.source => Change::Promote(Promote {
+                way: Some(Way::Abandon(fork.source.clone())),
+                members: Vec::new(),
+                without_claim: true,
+            }),
+            None if is_unaware => Change::Supersede(Fork {
+                source: late.cluster_id.clone(),
+                cluster_id: fork.source.clone(),
+                site: fork.site.clone(),
+                is_forced: true,
+                ..Fork::default()
+            }),
+            _ => return None,
+        };
+        ask(facts, *number, change)
+    })
 }
 
 /// Decides for a site that is not the primary, or is to be demoted.
@@ -193,7 +231,7 @@ pub(super) fn keep_role(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Op
     let verdict = match (role, spec) {
         (SiteRole::Primary, _) => return demote(facts, spec?, status),
         (SiteRole::Fenced, _) => await_successor(facts, spec, status),
-        (SiteRole::Superseded, _) => rejoin(facts, spec),
+        (SiteRole::Superseded, _) => rejoin_or_return(facts, spec),
         (SiteRole::Standby, Some(spec)) if spec.role == DesiredRole::Primary => {
             promote(facts, spec)
         }
@@ -337,47 +375,71 @@ fn await_successor(
     }
 }
 
-fn rejoin(facts: &Facts<'_>, spec: Option<&Replication>) -> Verdict {
+fn rejoin_or_return(facts: &Facts<'_>, spec: Option<&Replication>) -> Verdict {
     let observed = facts.observed;
-    let mut sites = observed.sites.iter();
-    let Some((number, site, fork)) =
-        sites.find_map(|(number, site)| Some((*number, site, site.successor.as_ref()?)))
-    else {
+    let Some((number, site, fork)) = superseded_member(facts) else {
         return Verdict::working(
             Step::Wait,
             "MembersNotReady",
             "waiting for the members of a cluster that another site has replaced",
         );
     };
-    let mut unaware = observed.sites.iter().filter(|(number, other)| {
+    let unaware = observed.sites.iter().find(|(number, other)| {
         other.cluster_id == site.cluster_id
             && other.successor.is_none()
             && !observed.is_standby_member(**number)
     });
-    let is_requested = spec.is_some_and(|spec| spec.role == DesiredRole::Standby)
-        && observed.annotations.get(REJOIN) == Some(&site.cluster_id);
-    let step = match unaware.next() {
+    let next_step = |change: Option<Change>| match unaware {
         Some((number, _)) => ask(facts, *number, Change::Supersede(fork.clone())),
-        None if is_requested => ask(facts, number, Change::Rejoin(Rejoin { keep_data: false })),
-        None => None,
+        None => ask(facts, number, change?),
     };
-    if is_requested {
+
+    if spec.is_some_and(|spec| spec.role == DesiredRole::Standby)
+        && observed.annotations.get(REJOIN) == Some(&site.cluster_id)
+    {
+        let step = next_step(Some(Change::Rejoin(Rejoin { keep_data: true })));
         return Verdict {
             stalled: refusal(facts, site::Step::REJOIN, "Superseded"),
             ..Verdict::working(
                 step.unwrap_or(Step::Wait),
                 "Rejoining",
-                "the members give up their data, and copy the new primary",
+                "the members set their data aside, and copy the new primary",
             )
         };
     }
+
+    // A restored successor can have the ID that the spec has kept from this site's own promotion.
+    if let Some(spec) = spec.filter(|spec| spec.role == DesiredRole::Primary)
+        && let Some(promotion) = &spec.promotion
+        && promotion.abandon_cluster.as_ref() == Some(&fork.cluster_id)
+        && !site.forks.iter().any(|own| own.source == fork.cluster_id)
+    {
+        // Members that have rejoined have the successor's writes.
+        if observed.sites.values().any(follows_promoted_cluster) {
+            return promote(facts, spec);
+        }
+        let step = next_step(Some(Change::Promote(Promote {
+            way: Some(Way::Abandon(fork.cluster_id.clone())),
+            members: Vec::new(),
+            without_claim: promotion.without_claim == Some(true),
+        })));
+        return Verdict {
+            stalled: refusal(facts, site::Step::PROMOTE, "PromotionRefused"),
+            ..Verdict::working(
+                step.unwrap_or(Step::Wait),
+                "Promoting",
+                "the members prepare to serve their own data again",
+            )
+        };
+    }
+
     let message = format!(
         "site {} has replaced this cluster at revision {}, and lacks its later writes. Save them, and then run 'kubectl \
-         cairn rejoin', which deletes this site's data",
-        fork.site, fork.revision
+         cairn rejoin'. If that site is gone, run 'kubectl cairn promote --abandon {}'",
+        fork.site, fork.revision, fork.cluster_id
     );
     Verdict {
-        step: step.unwrap_or(Step::Rest),
+        step: next_step(None).unwrap_or(Step::Rest),
         ..Verdict::stalled("Superseded", message)
     }
 }
@@ -411,6 +473,21 @@ fn promote(facts: &Facts<'_>, spec: &Replication) -> Verdict {
             return Verdict::stalled("PromotionRequired", message);
         }
     };
+
+    // A site that replaces its successor does not descend from the ID on its PVCs. This record lets them get the new one.
+    let is_unrelated = |id: &String| !site.forks.iter().any(|fork| fork.source == *id);
+    let mut unrelated = observed.members.iter().filter(|(_, member)| {
+        member
+            .volume
+            .iter()
+            .flat_map(|volume| &volume.cluster_id)
+            .any(is_unrelated)
+    });
+    if let Some(step) =
+        unrelated.find_map(|(number, member)| members::record_as_standby(facts, *number, member))
+    {
+        return working(step);
+    }
 
     // The list does not depend on which members answer, so two attempts cannot both find a majority.
     let members = observed

@@ -8,7 +8,7 @@ use crds::{
 use planner::{
     names::REJOIN,
     observed::Observed,
-    plan::{EtcdStep, Step},
+    plan::{EtcdStep, RecordStep, Step},
 };
 use proto::cairnpb::{Fork, SiteRole, SiteStatus, promote::Way, site_change::Change};
 use serde_json::{from_value, json};
@@ -252,17 +252,47 @@ fn operator_lifts_only_its_own_fence() {
 }
 
 #[test]
-fn superseded_data_is_deleted_only_when_the_annotation_names_it() {
+fn superseded_data_is_set_aside_only_when_the_annotation_names_it() {
     let mut observed = cluster(make_superseded);
     spec(&mut observed).role = DesiredRole::Standby;
-    for (named, is_deleted) in [("", false), (OTHER_ID, false), (OWN_CLUSTER_ID_HEX, true)] {
+    for (named, is_set_aside) in [("", false), (OTHER_ID, false), (OWN_CLUSTER_ID_HEX, true)] {
         observed
             .annotations
             .insert(REJOIN.to_owned(), named.to_owned());
         assert_eq!(
-            matches!(next_change(&mut observed), Some(Change::Rejoin(_))),
-            is_deleted,
+            matches!(next_change(&mut observed), Some(Change::Rejoin(rejoin)) if rejoin.keep_data),
+            is_set_aside,
             "{named}"
         );
     }
+}
+
+#[test]
+fn superseded_site_returns_only_when_the_spec_abandons_its_successor() {
+    let mut observed = cluster(make_superseded);
+    for (named, returns) in [(OWN_CLUSTER_ID_HEX, false), (OTHER_ID, true)] {
+        spec(&mut observed).promotion = from_value(json!({ "abandonCluster": named })).unwrap();
+        assert_eq!(
+            matches!(next_change(&mut observed), Some(Change::Promote(_))),
+            returns,
+            "{named}"
+        );
+    }
+
+    // The same spec has promoted this site, and the abandoned cluster was restored since.
+    let mut promoted = observed.clone();
+    change_sites(&mut promoted, |site| {
+        site.forks = vec![fork(OTHER_ID, OWN_CLUSTER_ID_HEX)]
+    });
+    assert_eq!(next_change(&mut promoted), None);
+
+    change_sites(&mut observed, |site| {
+        site.set_role(SiteRole::Standby);
+        (site.cluster_id, site.successor) = (OTHER_ID.into(), None);
+    });
+    let (_, step) = plan_until_stable(observed);
+    assert!(
+        matches!(&step, Step::Record(RecordStep::WriteRecord { record, .. }) if record.action == Action::Standby),
+        "{step:?}"
+    );
 }

@@ -169,15 +169,24 @@ fn retire_if_unwanted(facts: &Facts<'_>, number: i64, member: &ObservedMember) -
 
 /// Creates a member's objects, lets it begin, and adds it to the client Service.
 fn complete_objects(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> Option<Step> {
-    if let Some(step) = create_objects(facts, number) {
-        return Some(step);
-    }
     // A member of the old primary keeps `run` until it has changed its role, so that it never passes for an empty standby.
     let action = member.bootstrap_record().map(|record| record.action);
     let may_begin =
         matches!(action, None | Some(Action::Hold)) || facts.observed.is_standby_member(number);
-    if action != Some(Action::Standby) && may_begin {
-        return Some(Step::Record(RecordStep::WriteRecord {
+    create_objects(facts, number)
+        .or_else(|| record_as_standby(facts, number, member).filter(|_| may_begin))
+        .or_else(|| refresh_mounted_record(number, member))
+        .or_else(|| label_as_serving(number, member))
+}
+
+pub(super) fn record_as_standby(
+    facts: &Facts<'_>,
+    number: i64,
+    member: &ObservedMember,
+) -> Option<Step> {
+    let action = member.bootstrap_record().map(|record| record.action);
+    (action != Some(Action::Standby)).then(|| {
+        Step::Record(RecordStep::WriteRecord {
             member: number,
             record: new_record(facts, number, Action::Standby, None),
             volume_uid: None,
@@ -185,9 +194,8 @@ fn complete_objects(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> 
                 .record
                 .as_ref()
                 .map(|record| record.preconditions.clone()),
-        }));
-    }
-    refresh_mounted_record(number, member).or_else(|| label_as_serving(number, member))
+        })
+    })
 }
 
 /// Gives a member the current spec. One that answers waits until all others do.
