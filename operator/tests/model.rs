@@ -45,6 +45,7 @@ mod reporting;
 mod rights;
 mod roll;
 mod scaling;
+mod sites;
 mod storage;
 mod versions;
 mod wal;

@@ -16,6 +16,7 @@ pub mod members;
 mod nodes;
 mod queries;
 mod servers;
+pub mod sites;
 pub mod version;
 
 use std::{
@@ -105,6 +106,8 @@ pub struct PodProcess {
     used_record_ids: BTreeSet<String>,
     /// The cluster ID and member ID of the running server.
     pub cluster_and_member_id: Option<(u64, u64)>,
+    /// Whether its server runs as a standby, which has neither ID.
+    is_standby: bool,
     started_at_tick: u64,
     /// Whether it is behind a network partition: it runs, but the operator's side cannot reach it.
     pub is_partitioned: bool,
@@ -154,6 +157,7 @@ pub struct World {
     clusters: BTreeMap<u64, Cluster>,
     pub nodes: Nodes,
     pub archive: backups::Archive,
+    pub sites: sites::Sites,
     /// The names of learners that never catch up.
     pub lagging_learners: BTreeSet<String>,
     /// The ID of the member that is being defragmented, and the tick at which that ends.
@@ -314,6 +318,7 @@ impl World {
         self.run_statefulsets();
         self.stop_removed_members();
         self.run_pods();
+        self.tick_sites();
         self.update_pod_statuses();
         self.run_backups();
 
@@ -557,6 +562,14 @@ impl World {
 }
 
 impl PodProcess {
+    fn has_server(&self) -> bool {
+        self.is_standby || self.cluster_and_member_id.is_some()
+    }
+
+    fn stop_server(&mut self) {
+        (self.is_standby, self.cluster_and_member_id) = (false, None);
+    }
+
     /// Whether its server runs as a member of this etcd cluster.
     fn is_member_of(&self, cluster: u64) -> bool {
         self.cluster_and_member_id

@@ -29,6 +29,7 @@ impl Hash for World {
             clusters,
             nodes,
             archive,
+            sites,
             lagging_learners,
             defragmenting,
             client_schemes,
@@ -65,7 +66,7 @@ impl Hash for World {
 
         store.hash(state);
         // Not all of these types implement `Hash`, so their debug output is hashed.
-        let fields: [&dyn Debug; 28] = [
+        let fields: [&dyn Debug; 29] = [
             tick,
             disks,
             processes,
@@ -73,6 +74,7 @@ impl Hash for World {
             clusters,
             nodes,
             archive,
+            sites,
             lagging_learners,
             defragmenting,
             client_schemes,

@@ -116,7 +116,7 @@ impl World {
         let Some((cluster, member_id)) = disk.and_then(|disk| disk.data) else {
             return;
         };
-        if !self.archive.is_in_use(cluster) {
+        if !self.archive.is_in_use(cluster) || self.sites.is_replaced(cluster) {
             return;
         }
 
@@ -272,6 +272,7 @@ impl World {
         let is_hibernated = statefulsets.iter().all(|set| set["spec"]["replicas"] == 0);
         if voter_count < 2
             || !self.archive.is_in_use(cluster)
+            || self.sites.is_replaced(cluster)
             || !cluster_object_exists
             || is_hibernated
         {

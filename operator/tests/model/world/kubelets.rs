@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use crate::model::{
     RELEASES,
     world::{
-        BLOCK_OPERATOR_LABEL, MISSING_IMAGE, NAMESPACE, World, backups::is_backup_pod, data_pvc_of,
-        databases::DEFAULT_QUOTA_MIB, nodes::node_of, string_of, wal_pvc_of,
+        BLOCK_OPERATOR_LABEL, MISSING_IMAGE, NAMESPACE, PodProcess, World, backups::is_backup_pod,
+        data_pvc_of, databases::DEFAULT_QUOTA_MIB, nodes::node_of, string_of, wal_pvc_of,
     },
 };
 
@@ -103,7 +103,7 @@ impl World {
             if self
                 .processes
                 .get(&uid)
-                .is_some_and(|process| process.cluster_and_member_id.is_none())
+                .is_some_and(|process| !process.has_server())
             {
                 self.start_server(&pod, &uid, &pvc_uid);
             }
@@ -221,14 +221,9 @@ impl World {
             }
 
             let process = self.processes.get(&uid).cloned();
-            // A member is ready if it runs as a voter in a cluster that has a leader.
             let is_ready = process
                 .as_ref()
-                .filter(|process| !process.is_partitioned)
-                .and_then(|process| process.cluster_and_member_id)
-                .is_some_and(|(cluster, member)| {
-                    self.leader(cluster).is_some() && self.clusters[&cluster].is_voter(member)
-                });
+                .is_some_and(|process| self.passes_readiness_probe(process));
 
             let is_unattachable =
                 process.is_none() && self.unattachable_pvcs.contains(&data_pvc_of(&pod));
@@ -312,6 +307,17 @@ impl World {
         }
     }
 
+    /// A member is ready if it runs as a standby, or as a voter in a cluster that has a leader.
+    fn passes_readiness_probe(&self, process: &PodProcess) -> bool {
+        let serves = |(cluster, member)| {
+            self.leader(cluster).is_some()
+                && self.clusters[&cluster].is_voter(member)
+                && !self.sites.is_replaced(cluster)
+        };
+        !process.is_partitioned
+            && (process.is_standby || process.cluster_and_member_id.is_some_and(serves))
+    }
+
     pub(super) fn is_on_failed_node(&self, pod: &Value) -> bool {
         self.nodes.is_down(&node_of(pod))
     }
@@ -341,7 +347,7 @@ impl World {
             if node_of(&pod) == node
                 && let Some(process) = self.processes.get_mut(&string_of(&pod["metadata"]["uid"]))
             {
-                process.cluster_and_member_id = None;
+                process.stop_server();
             }
         }
     }

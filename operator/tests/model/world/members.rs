@@ -10,6 +10,7 @@ use planner::{
     etcd::{Alarm, AlarmKind, Entry, Hash, Hashes, Member, StatusReport},
     pki::PresentedCertificates,
 };
+use proto::cairnpb::{SiteStatus, site_change::Change};
 use serde_json::Value;
 use tokio::time::sleep;
 
@@ -51,7 +52,7 @@ impl ModelEtcd {
 
     /// Waits for `timeout` if the server at `address` is still starting: it accepts connections but does not respond.
     async fn hang_if_starting(&self, address: &str, timeout: Duration) {
-        let has_no_server = |process: &PodProcess| process.cluster_and_member_id.is_none();
+        let has_no_server = |process: &PodProcess| !process.has_server();
         let is_starting = self
             .world
             .lock()
@@ -173,20 +174,17 @@ impl Etcd for ModelEtcd {
         Err("no member of the model follows an etcd".to_owned())
     }
 
-    async fn site_status(
-        &self,
-        _: &str,
-        _: Duration,
-    ) -> Result<proto::cairnpb::SiteStatus, String> {
-        Err("the model has only one site".to_owned())
+    async fn site_status(&self, address: &str, _: Duration) -> Result<SiteStatus, String> {
+        self.read("site status", |world| world.site_status(address))
+            .await
     }
 
-    async fn change_site(
-        &self,
-        _: &str,
-        _: proto::cairnpb::site_change::Change,
-    ) -> Result<CallOutcome, String> {
-        Err("the model has only one site".to_owned())
+    async fn change_site(&self, address: &str, change: Change) -> Result<CallOutcome, String> {
+        self.write(&format!("{change:?} at {address}"), |world| {
+            world.change_site(address, change)
+        })
+        .await?;
+        Ok(CallOutcome::Done)
     }
 
     async fn fetch_certificates(
@@ -221,6 +219,16 @@ impl Etcd for ModelEtcd {
     async fn status(&self, address: &str, timeout: Duration) -> Result<StatusReport, String> {
         self.hang_if_starting(address, timeout).await;
         self.read("status", |world| {
+            if world
+                .processes
+                .get(address)
+                .is_some_and(|process| process.is_standby && !process.is_partitioned)
+            {
+                return Ok(StatusReport {
+                    version: "3.7.3".to_owned(),
+                    ..StatusReport::default()
+                });
+            }
             let (cluster, member) = world
                 .member_at(&self.connection, address)
                 .ok_or("cannot connect")?;

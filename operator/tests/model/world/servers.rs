@@ -48,7 +48,7 @@ impl World {
         }
 
         let content = DiskContent {
-            data: disk.data.is_some(),
+            data: disk.data.is_some() || self.sites.is_standby(pvc_uid),
             identity: disk.identity.clone(),
         };
         let Some(process) = self.processes.get(pod_uid).cloned() else {
@@ -101,7 +101,7 @@ impl World {
                     self.initialize_member(bootstrap_record, &starting_pod, pvc_uid);
                 }
             }
-            Decision::Standby => self.record_violation("the model has no standby".to_owned()),
+            Decision::Standby => self.begin_standby(&starting_pod, pvc_uid),
             Decision::Wait(_) => {}
             Decision::Refuse(refusal) => {
                 let message = serde_json::to_string(&refusal.termination()).unwrap_or_default();
@@ -119,7 +119,7 @@ impl World {
         }
     }
 
-    /// Runs the pod's server with these cluster and member IDs. Checks that it is not too old for the cluster.
+    /// Runs the pod's server with these cluster and member IDs, or as a standby. Checks that it is not too old.
     fn run_member(&mut self, pod_uid: &str, ids: Option<(u64, u64)>) {
         let tick = self.tick;
         let etcd_version = self
@@ -137,6 +137,7 @@ impl World {
         }
         if let Some(process) = self.processes.get_mut(pod_uid) {
             process.cluster_and_member_id = ids;
+            process.is_standby = ids.is_none();
             process.started_at_tick = tick;
         }
     }

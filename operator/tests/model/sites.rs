@@ -1,0 +1,180 @@
+//! Two sites: each change of this one's role, also with a fault of the operator, a lost status or a member that is away.
+
+use crds::{
+    EtcdClusterSpec,
+    replication::{DesiredRole, SiteRole},
+    status::condition,
+};
+use planner::names::REJOIN;
+use serde_json::{Value, from_value, json};
+
+use crate::model::{
+    CLUSTER_NAME,
+    faults::{FaultPoints, assert_survives_faults, sample_delays},
+    scenario::{
+        Action, Expect, PASSES_TO_REACT, PASSES_TO_STAY_STABLE, Scenario, ScenarioStep,
+        spec_with_replicas,
+    },
+    simulation::{run_scenario, try_run_scenario},
+    world::{
+        World,
+        sites::{OTHER_SITE, OWN_SITE, token},
+    },
+};
+
+const FOLLOWS: Expect = Expect::Predicate(|world| {
+    has_role(world, SiteRole::Standby) && world.condition(condition::READY).status == "True"
+});
+const DEMOTE: ScenarioStep = Action::EditSpec(|spec| set_role(spec, DesiredRole::Standby))
+    .then_wait_for(Expect::Predicate(|world| has_role(world, SiteRole::Fenced)));
+const PROMOTE_OTHER_SITE: Action = Action::ChangeWorld(World::promote_other_site);
+const SUPERSEDE: ScenarioStep = PROMOTE_OTHER_SITE.then_wait_for(Expect::Stalled("Superseded"));
+
+fn has_role(world: &World, role: SiteRole) -> bool {
+    let status = world
+        .cluster(CLUSTER_NAME)
+        .and_then(|cluster| cluster.status?.replication);
+    status.is_some_and(|status| status.role == role)
+}
+
+fn set_role(spec: &mut EtcdClusterSpec, role: DesiredRole) {
+    spec.replication.as_mut().unwrap().role = role;
+}
+
+fn create(role: DesiredRole) -> Action {
+    let mut spec = spec_with_replicas(3);
+    let source = json!({ "endpoints": ["http://west:2379"] });
+    spec.replication = from_value(
+        json!({ "site": OWN_SITE, "role": role, "successor": OTHER_SITE, "source": source }),
+    )
+    .unwrap();
+    Action::CreateCluster(spec)
+}
+
+fn promote(world: &mut World, promotion: fn(&str) -> Value) {
+    let promotion = promotion(&world.sites.remote.as_ref().unwrap().cluster_id);
+    world.edit_cluster(|cluster| {
+        cluster["spec"]["replication"]["role"] = json!("Primary");
+        cluster["spec"]["replication"]["promotion"] = promotion;
+    });
+}
+
+fn promote_with_token(world: &mut World) {
+    promote(world, |id| json!({ "token": token(id, OWN_SITE) }));
+}
+
+fn abandon_other_site(world: &mut World) {
+    world.sites.is_remote_lost = true;
+    promote(world, |id| json!({ "abandonCluster": id }));
+}
+
+fn rejoin(world: &mut World) {
+    world.edit_cluster(|cluster| {
+        cluster["spec"]["replication"]["role"] = json!("Standby");
+        cluster["metadata"]["annotations"][REJOIN] = cluster["status"]["clusterID"].clone();
+    });
+}
+
+/// Scenarios whose last step changes the role.
+fn changes() -> Vec<(&'static str, Scenario)> {
+    let primary = || create(DesiredRole::Primary).then_wait_for(Expect::Ready);
+    let follow = || PROMOTE_OTHER_SITE.then_wait_for(FOLLOWS);
+    let serve = |change| Action::ChangeWorld(change).then_wait_for(Expect::Ready);
+    let settle = || Action::ReconcileTimes(PASSES_TO_REACT).then_continue();
+    let rejoin = || Action::ChangeWorld(rejoin).then_wait_for(FOLLOWS);
+    vec![
+        ("switch over", vec![primary(), DEMOTE, follow()]),
+        (
+            "switch back",
+            vec![primary(), DEMOTE, follow(), serve(promote_with_token)],
+        ),
+        (
+            "force",
+            vec![
+                create(DesiredRole::Standby).then_continue(),
+                follow(),
+                serve(abandon_other_site),
+            ],
+        ),
+        ("rejoin", vec![primary(), SUPERSEDE, settle(), rejoin()]),
+        (
+            "return",
+            vec![primary(), SUPERSEDE, settle(), serve(abandon_other_site)],
+        ),
+    ]
+}
+
+/// Plays each change with the steps that `disturb` makes of its last action. It must end as it does without them.
+fn assert_changes_end(disturb: impl Fn(Action) -> Vec<Action>) {
+    let failures: Vec<String> = changes()
+        .into_iter()
+        .filter_map(|(name, mut scenario)| {
+            let (change, expected) = scenario.pop().unwrap();
+            scenario.extend(disturb(change).into_iter().map(Action::then_continue));
+            scenario.push(Action::ReconcileTimes(PASSES_TO_REACT).then_wait_for(expected));
+            try_run_scenario(&scenario)
+                .err()
+                .map(|report| format!("== {name}: {report}"))
+        })
+        .collect();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn each_change_of_the_role_survives_faults() {
+    for (name, scenario) in changes() {
+        assert_survives_faults(
+            name,
+            &scenario,
+            FaultPoints::every_write_after_steps(scenario.len() - 1),
+        );
+    }
+}
+
+#[test]
+fn status_may_be_lost_during_a_change_of_the_role() {
+    for delay in sample_delays(1..PASSES_TO_REACT) {
+        assert_changes_end(|change| {
+            vec![change, Action::ReconcileTimes(delay), Action::WipeStatus]
+        });
+    }
+}
+
+#[test]
+fn member_that_has_missed_a_change_of_the_role_catches_up() {
+    assert_changes_end(|change| {
+        vec![
+            Action::ChangeWorld(|world| world.block_pod_start("db-1")),
+            Action::DeletePod("db-1-0"),
+            change,
+            Action::ReconcileTimes(PASSES_TO_STAY_STABLE),
+            Action::ChangeWorld(|world| world.unstartable_members.clear()),
+        ]
+    });
+}
+
+#[test]
+fn member_that_never_knew_the_successor_joins_the_site_that_has_returned() {
+    let sim = run_scenario(&vec![
+        create(DesiredRole::Primary).then_wait_for(Expect::Ready),
+        Action::ChangeWorld(|world| world.block_pod_start("db-1")).then_continue(),
+        Action::DeletePod("db-1-0").then_continue(),
+        SUPERSEDE,
+        Action::ChangeWorld(abandon_other_site).then_wait_for(Expect::Predicate(|world| {
+            has_role(world, SiteRole::Primary)
+        })),
+        Action::ChangeWorld(|world| world.unstartable_members.clear()).then_wait_for(Expect::Ready),
+    ]);
+    assert_eq!(sim.status().next_member, 3);
+}
+
+#[test]
+fn only_the_own_fence_is_lifted() {
+    run_scenario(&vec![
+        create(DesiredRole::Primary).then_wait_for(Expect::Ready),
+        DEMOTE,
+        Action::EditSpec(|spec| set_role(spec, DesiredRole::Primary)).then_wait_for(Expect::Ready),
+        Action::ChangeWorld(World::fence_from_other_site).then_continue(),
+        Action::ReconcileTimes(PASSES_TO_STAY_STABLE).then_wait_for(Expect::Stalled("Fenced")),
+    ]);
+}
