@@ -124,6 +124,7 @@ impl World {
 
         let serving = match task {
             Task::Back | Task::Demote | Task::Rejoin => return Ok(()),
+            _ if report.text.contains("the new cluster accepts no writes") => return Ok(()),
             Task::Abort => Etcd,
             _ => place,
         };
@@ -329,7 +330,9 @@ impl World {
                 }
             }
             // A member that takes no part may have later writes. They are among those that are abandoned.
-            Task::Abandon | Task::AbandonWithMembers if may_have_worked => {
+            Task::Abandon | Task::AbandonWithMembers | Task::AbandonWithoutClaim
+                if may_have_worked =>
+            {
                 let members = self.select(place, All).into_iter();
                 let least = members
                     .clone()
@@ -362,10 +365,12 @@ impl World {
                 "promote --promotion-token={}",
                 self.sites[&place.other()].token.as_ref()?
             )),
-            Task::Abandon | Task::AbandonWithMembers => {
+            Task::Abandon | Task::AbandonWithMembers | Task::AbandonWithoutClaim => {
                 let mut words = format!("promote --abandon={}", self.id_to_abandon(place, part)?);
                 if task == Task::AbandonWithMembers {
                     words += &format!(" --members={}", self.initial_cluster(place, part));
+                } else if task == Task::AbandonWithoutClaim {
+                    words += " --without-claim";
                 }
                 standby(&words)
             }

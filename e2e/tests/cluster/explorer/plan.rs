@@ -54,6 +54,7 @@ pub enum Task {
     Promote,
     Abandon,
     AbandonWithMembers,
+    AbandonWithoutClaim,
     Cancel,
     ForceCancel,
     Rejoin,
@@ -226,10 +227,17 @@ impl Author {
             (Partition(true), Partition(false)),
         ]);
         let rejoin = run(Rejoin, primary);
-        let (next_primary, steps) = match self.random.random_range(0..20) {
+        let aftermath = self.pick(&[rejoin, rejoin, Lose(standby), Wipe(primary, All)]);
+        // After a restore or a wipe, the administrator chooses between the two histories.
+        let choice = self.pick(&[Rejoin, Abandon]);
+        let chosen = if choice == Abandon { standby } else { primary };
+        let (next_primary, steps) = match self.random.random_range(0..22) {
             0..5 => (standby, vec![run(Switchover, standby)]),
             5..7 => (standby, vec![run(Demote, primary), run(Promote, standby)]),
-            7..11 => (standby, vec![outage, run(Abandon, standby), repair, rejoin]),
+            7..11 => (
+                standby,
+                vec![outage, run(Abandon, standby), repair, aftermath],
+            ),
             11..13 => {
                 let promote = Run(AbandonWithMembers, standby, First);
                 (
@@ -245,11 +253,22 @@ impl Author {
             }
             13..15 => (standby, vec![Lose(primary), run(Abandon, standby)]),
             15..17 => (
-                primary,
-                vec![BackUp(primary), Restore(primary), run(Rejoin, standby)],
+                chosen,
+                vec![BackUp(primary), Restore(primary), run(choice, standby)],
             ),
             17 => (primary, vec![Wipe(primary, All), Fill]),
-            18 => (primary, vec![run(Demote, primary), run(Cancel, primary)]),
+            18..20 => (
+                chosen,
+                vec![
+                    Kill(standby, All),
+                    Wipe(primary, All),
+                    Fill,
+                    Fill,
+                    Start(standby),
+                    run(choice, standby),
+                ],
+            ),
+            20 => (primary, vec![run(Demote, primary), run(Cancel, primary)]),
             _ => {
                 let end = self.pick(&[ReturnToEtcd(primary), run(ForceAbort, primary)]);
                 (primary, vec![run(Back, primary), end])

@@ -313,6 +313,7 @@ impl World {
             for (words, advised) in [
                 ("standby rejoin", Task::Rejoin),
                 ("--force", Task::ForceCancel),
+                ("--without-claim", Task::AbandonWithoutClaim),
             ] {
                 if report.text.contains(words) && !remedies.contains(&(advised, place)) {
                     remedies.push((advised, place));
