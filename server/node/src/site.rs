@@ -6,7 +6,7 @@ pub(crate) mod host;
 use std::{
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicI64, Ordering},
     },
     time::Duration,
 };
@@ -58,6 +58,8 @@ pub(crate) struct Site {
     /// Whether the record names the next role.
     is_restarting: Mutex<bool>,
     other: Mutex<OtherSite>,
+    /// The highest revision that the other site has shown. A restore may have raised it.
+    other_revision: AtomicI64,
 }
 
 /// What a primary has found when it last asked the other site.
@@ -85,6 +87,7 @@ impl Site {
             cancellation: tokio::sync::RwLock::default(),
             is_restarting: Mutex::new(false),
             other: Mutex::default(),
+            other_revision: AtomicI64::new(0),
         })
     }
 
@@ -292,7 +295,11 @@ async fn prepare_return(
         .check_return(own_name, successor, request.without_claim)
         .await?;
     host::flush(shared).await;
-    restart_as(shared, &Record::returning(successor, own_members(shared)))
+    let seen_revision = shared.site.other_revision.load(Ordering::Relaxed);
+    restart_as(
+        shared,
+        &Record::returning(successor, own_members(shared), seen_revision),
+    )
 }
 
 /// The promotion that a repeated request has asked for.
@@ -493,6 +500,12 @@ fn restart_as(shared: &Shared, record: &Record) -> anyhow::Result<()> {
 pub(crate) async fn look_for_successor(shared: &Arc<Shared>) -> anyhow::Result<()> {
     let answers = shared.site.remote.ask().await;
     let others = || answers.statuses.iter().map(|(_, status)| status);
+    for other in others() {
+        shared
+            .site
+            .other_revision
+            .fetch_max(other.revision, Ordering::Relaxed);
+    }
     let rival = others().find(|other| {
         other.role() == SiteRole::Primary
             && other.has_leader

@@ -43,6 +43,14 @@ fn restore(folder: &Path, east: &mut Site, member: &str, token: &str) {
     assert_success(output.unwrap().into());
 }
 
+fn fill_until_truncated(folder: &Path, east: &Site) {
+    let first_segment = folder.join("east0/member/wal/0000000000000000-0000000000000000.wal");
+    wait_until("the truncation", || {
+        east.run_ok(&format!("put key {}", "v".repeat(100_000)));
+        !first_segment.exists()
+    });
+}
+
 fn abandon(cluster_id: &str) -> String {
     format!("standby promote --abandon={cluster_id}")
 }
@@ -67,13 +75,7 @@ fn new_history_never_passes_for_a_gap() {
     west.servers[0].kill();
     wipe(folder.path(), &mut east);
     east.servers[0].restart();
-    let first_segment = folder
-        .path()
-        .join("east0/member/wal/0000000000000000-0000000000000000.wal");
-    wait_until("the truncation", || {
-        east.run_ok(&format!("put key {}", "v".repeat(100_000)));
-        !first_segment.exists()
-    });
+    fill_until_truncated(folder.path(), &east);
     west.servers[0].relaunch();
     wait_for_problem(&west, "another history");
     east.run_ok(&back_up);
@@ -475,5 +477,35 @@ fn wiped_site_names_the_standby_that_has_the_data() {
         });
     }
     west.run_ok(&promote);
+    assert_eq!(read(&west, "key"), "precious");
+}
+
+#[test]
+fn primary_on_an_old_disk_does_not_replace_the_copy() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut east, mut west) =
+        start_pair(folder.path(), 1, &short_log_flags(Kind::Cairn), |member| {
+            member
+        });
+    east.servers[0].kill();
+    let copied = Command::new("cp")
+        .args(["-a", "east0", "old"])
+        .current_dir(&folder)
+        .status();
+    assert!(copied.unwrap().success());
+    east.servers[0].restart();
+    east.run_ok("put key precious");
+    west.wait_until_following(&east, "journal");
+
+    west.servers[0].kill();
+    wipe(folder.path(), &mut east);
+    fs::rename(folder.path().join("old"), folder.path().join("east0")).unwrap();
+    east.servers[0].restart();
+    fill_until_truncated(folder.path(), &east);
+    // Its term must not give it away.
+    east.servers[0].kill();
+    east.servers[0].restart();
+    west.servers[0].relaunch();
+    wait_for_problem(&west, "another history");
     assert_eq!(read(&west, "key"), "precious");
 }

@@ -144,7 +144,8 @@ async fn take_hash(
     member: Member,
     hashes: watch::Sender<Option<(String, KeysHash)>>,
 ) {
-    match members.hash_keys(&member).await {
+    let newest = 0;
+    match members.hash_keys(&member, newest).await {
         Ok(response) => {
             let cluster_id = response.header.unwrap_or_default().cluster_id;
             let hash = KeysHash {

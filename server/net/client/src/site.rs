@@ -27,13 +27,17 @@ pub struct SiteStatuses {
 }
 
 impl Members {
-    /// The hash of a member's keys at its newest revision.
+    /// The hash of a member's keys with their history up to `revision`, where 0 is the newest. It reads all of them.
     ///
     /// # Errors
     /// The call fails.
-    pub async fn hash_keys(&self, member: &Member) -> Result<HashKvResponse, Status> {
+    pub async fn hash_keys(
+        &self,
+        member: &Member,
+        revision: i64,
+    ) -> Result<HashKvResponse, Status> {
         let patient = self.with_call_timeout(HASH_TIMEOUT);
-        let request = HashKvRequest::default();
+        let request = HashKvRequest { revision };
         let response = patient.send(member, &request, async |channel, request| {
             MaintenanceClient::new(channel).hash_kv(request).await
         });

@@ -53,7 +53,8 @@ impl Standby {
         if let end @ Some(_) = self.log.extent().end {
             journal = self.open_journal(primary, end).await?;
         }
-        if journal.is_none() {
+        if let (None, [(_, status), ..]) = (&journal, primary) {
+            self.compare_before_base(status).await?;
             journal = self.open_journal(primary, None).await?;
         }
         let journal = journal.context("no member of the primary has a journal")?;

@@ -4,6 +4,7 @@ use std::{convert::Infallible, time::Duration};
 
 use archive::KeysHash;
 use engine::RocksSnapshot;
+use proto::cairnpb::SiteStatus;
 use tokio::time::sleep;
 use tracing::{error, info};
 
@@ -31,7 +32,8 @@ impl Standby {
             }
 
             if feed == JOURNAL {
-                let was_compared = match self.ask_for_hash().await {
+                let newest = 0;
+                let was_compared = match self.ask_for_hash(newest).await {
                     Some(theirs) => self.compare_with(theirs).await?,
                     None => false,
                 };
@@ -53,7 +55,32 @@ impl Standby {
         }
     }
 
-    async fn ask_for_hash(&self) -> Option<KeysHash> {
+    /// Compares the copy before a base replaces it: a primary that has started from an old disk has kept its identity.
+    pub(crate) async fn compare_before_base(&self, primary: &SiteStatus) -> anyhow::Result<()> {
+        let (revision, compacted) = {
+            let state = self.host.state();
+            (state.view.revision(), state.view.compact_revision())
+        };
+        // A load that fails is repeated every second, and each hash reads all keys.
+        let attempt = Some((revision, primary.term));
+        let is_repeated =
+            std::mem::replace(&mut self.progress.lock().compared_for_base, attempt) == attempt;
+        if !is_repeated
+            && self.applied() > 0
+            && revision > compacted
+            && let Some(theirs) = self.ask_for_hash(revision).await
+            && (theirs.revision, theirs.compact_revision) == (revision, compacted)
+            && self
+                .own_hash(theirs)
+                .await?
+                .is_some_and(|own| own != theirs.hash)
+        {
+            self.remember(|following| following.has_diverged = true)?;
+        }
+        Ok(())
+    }
+
+    async fn ask_for_hash(&self, revision: i64) -> Option<KeysHash> {
         let (member, _) = self
             .members_of_source(self.remote.ask().await.statuses)
             .into_iter()
@@ -62,7 +89,7 @@ impl Standby {
             .remote
             .members
             .as_ref()?
-            .hash_keys(&member)
+            .hash_keys(&member, revision)
             .await
             .ok()?;
         let is_of_source = format!("{:x}", response.header?.cluster_id) == self.source();
@@ -73,8 +100,8 @@ impl Standby {
         })
     }
 
-    /// Waits for the revision of a hash, and compares. Returns false if a compaction has made that impossible.
-    async fn compare_with(&self, theirs: KeysHash) -> anyhow::Result<bool> {
+    /// The hash of the copy at the revision of `theirs`, unless a compaction has made them incomparable.
+    async fn own_hash(&self, theirs: KeysHash) -> anyhow::Result<Option<u32>> {
         let state = loop {
             let state = self.host.state();
             if state.view.revision() >= theirs.revision
@@ -85,7 +112,7 @@ impl Standby {
             sleep(POLL_INTERVAL).await;
         };
         if state.view.compact_revision() != theirs.compact_revision {
-            return Ok(false);
+            return Ok(None);
         }
         let own = run_blocking(move || {
             // For the compacted revision, the store would return the hash that it took before that compaction.
@@ -101,12 +128,16 @@ impl Standby {
                 .hash_kv(revision)?)
         })
         .await?;
-        if own.compact_revision != theirs.compact_revision {
-            return Ok(false);
-        }
+        Ok((own.compact_revision == theirs.compact_revision).then_some(own.hash))
+    }
 
+    /// Waits for the revision of a hash, and compares. Returns false if a compaction has made that impossible.
+    async fn compare_with(&self, theirs: KeysHash) -> anyhow::Result<bool> {
+        let Some(own) = self.own_hash(theirs).await? else {
+            return Ok(false);
+        };
         let mut progress = self.progress.lock();
-        progress.differs = own.hash != theirs.hash;
+        progress.differs = own != theirs.hash;
         if progress.differs {
             // The copy is not replaced, because the damage may be the primary's.
             error!(

@@ -87,12 +87,12 @@ impl Record {
     }
 
     /// The record of a superseded member that is to replace its own successor.
-    pub fn returning(successor: &Fork, members: Vec<FirstMember>) -> Self {
+    pub fn returning(successor: &Fork, members: Vec<FirstMember>, seen_revision: i64) -> Self {
         Self::Returning(Following {
             source: successor.cluster_id.clone(),
             members,
             has_diverged: true,
-            used_revision: first_revision(successor),
+            used_revision: first_revision(successor).max(seen_revision),
             ..Following::default()
         })
     }

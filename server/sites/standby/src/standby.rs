@@ -76,6 +76,8 @@ pub(crate) struct Progress {
     pub archived_hash: Option<KeysHash>,
     pub compared_revision: i64,
     pub differs: bool,
+    /// The copy's revision and the primary's term when they were last compared before a base.
+    pub compared_for_base: Option<(i64, u64)>,
     pub problem: String,
     pub checks: Checks,
     pub failed_promotion: Option<Promote>,

@@ -110,19 +110,24 @@ pub fn yield_to(own: &SiteStatus, other: &SiteStatus) -> Option<Fork> {
     })
 }
 
-/// Whether `own` was restored from a history that `other` has replaced, or from that of `other` and has no write since.
+/// Whether `own` was restored from a history that `other` has replaced. A restore from the history of `other` itself is
+/// outdated unless it began above all of that history's revisions, and has taken writes.
 fn is_outdated_backup(own: &SiteStatus, other: &SiteStatus) -> bool {
     let descends_from = |ids: &[String]| {
         own.histories
             .iter()
             .any(|saved| history::is_same(ids, &saved.ids))
     };
-    let is_unused = matches!(&own.histories[..], [.., _, restored] if (restored.index, restored.revision) == (0, own.revision));
-    other
-        .forks
-        .iter()
-        .any(|fork| descends_from(&fork.source_history))
-        || (is_unused && descends_from(history::ids(&other.histories)))
+    // The history of a promoted cluster has that cluster's ID.
+    let has_replaced = |fork: &Fork| {
+        descends_from(&fork.source_history) || descends_from(std::slice::from_ref(&fork.source))
+    };
+    let is_unused_or_behind = matches!(
+        &own.histories[..],
+        [.., _, restored] if restored.revision == own.revision || restored.revision <= other.revision
+    );
+    other.forks.iter().any(has_replaced)
+        || (is_unused_or_behind && descends_from(history::ids(&other.histories)))
 }
 
 /// Whether a member has the history that a fork continues, as far as that is known.
@@ -264,6 +269,36 @@ mod tests {
         assert_eq!(yield_to(&promoted, &empty), None);
         assert_eq!(yield_to(&empty, &primary("b", "", vec![fork()])), None);
         assert_eq!(yield_to(&empty, &primary("b", "c", vec![])), None);
+    }
+
+    #[test]
+    fn backup_stays_only_if_it_is_ahead_of_its_original_and_in_use() {
+        let mut original = SiteStatus {
+            cluster_id: "a".into(),
+            rival: "c".into(),
+            revision: 22,
+            ..SiteStatus::default()
+        };
+        history::name(&mut original.histories, 0xa);
+        let successor = SiteStatus {
+            forks: vec![fork()],
+            histories: Vec::new(),
+            ..original.clone()
+        };
+        for (began_at, revision, stays) in [(2, 30, false), (1000, 1000, false), (1000, 1001, true)]
+        {
+            let mut backup = SiteStatus {
+                cluster_id: "c".into(),
+                rival: "a".into(),
+                revision,
+                ..original.clone()
+            };
+            history::begin(&mut backup.histories, 0, began_at);
+            assert_eq!(yield_to(&backup, &original).is_none(), stays);
+            assert_eq!(yield_to(&original, &backup).is_some(), stays);
+            assert!(yield_to(&backup, &successor).is_some());
+            assert_eq!(yield_to(&successor, &backup), None);
+        }
     }
 
     #[test]
