@@ -509,3 +509,63 @@ fn primary_on_an_old_disk_does_not_replace_the_copy() {
     wait_for_problem(&west, "another history");
     assert_eq!(read(&west, "key"), "precious");
 }
+
+#[test]
+fn standby_follows_the_original_again_after_a_restore_is_undone() {
+    let folder = tempfile::tempdir().unwrap();
+    let [mut east, mut west] = ["east", "west"].map(|name| Site::new(folder.path(), name, 1));
+    east.start_primary(&[]);
+    let archiver = east.start_archiver();
+    west.launch_standby(&[east.archive_flag()]);
+    wait_until_green(&west);
+    east.run_ok(&format!(
+        "snapshot save {}/backup.db",
+        folder.path().display()
+    ));
+    let member = assert_success(etcdctl(&east, "member list"));
+    let (data, kept) = (folder.path().join("east0"), folder.path().join("kept"));
+
+    drop(archiver);
+    east.servers[0].kill();
+    fs::rename(&data, &kept).unwrap();
+    fs::create_dir(&data).unwrap();
+    restore(folder.path(), &mut east, &member, "another");
+    east.servers[0].restart();
+    east.run_ok(&format!("backup now --archive={}", east.archive()));
+    let archiver = east.start_archiver();
+    let heartbeats = format!(
+        "{}/v1/sites/{}.heartbeats",
+        east.archive(),
+        cluster_id(&east)
+    );
+    wait_until("a heartbeat", || fs::exists(&heartbeats).unwrap());
+    west.servers[0].kill();
+    west.servers[0].relaunch();
+    west.wait_for_all(|status| status["obstacle"].to_string().contains("would not fence"));
+    assert_fails(&west.run(&abandon(&cluster_id(&west))), "would not fence");
+
+    drop(archiver);
+    wipe(folder.path(), &mut east);
+    fs::rename(kept, data).unwrap();
+    east.servers[0].restart();
+    east.run_ok("put key newest");
+    let _archiver = east.start_archiver();
+    wait_until("the new write", || read(&west, "key") == "newest");
+    wait_until_green(&west);
+}
+
+#[test]
+fn delayed_entries_count_against_the_quota_before_a_promotion() {
+    let folder = tempfile::tempdir().unwrap();
+    let [mut east, mut west] = ["east", "west"].map(|name| Site::new(folder.path(), name, 1));
+    east.start_primary(&[]);
+    west.launch_standby(&[
+        east.remote_flag(),
+        "--quota-backend-bytes=100000".to_owned(),
+        "--cairn-standby-delay=1h".to_owned(),
+    ]);
+    wait_until_green(&west);
+    east.run_ok(&format!("put key {}", "v".repeat(100_000)));
+    assert_fails(&west.run(&abandon(&cluster_id(&west))), "fill its quota");
+    east.run_ok("put key later");
+}

@@ -192,13 +192,8 @@ impl Standby {
 
     /// The newest history, which must be one of the followed cluster.
     pub(crate) async fn choose_history(&self, archive: &Archive) -> Result<History, Interruption> {
-        let mut histories = within_timeout(archive.list_histories()).await?;
-        let newest = histories.pop().context("the archive has no backup yet")?;
+        let (newest, heartbeat) = self.remote.current_history().await?;
         archive.check_key(&newest).map_err(anyhow::Error::from)?;
-        let heartbeat =
-            within_timeout(archive.heartbeat(&newest.cluster_id, &mut HeartbeatObject::default()))
-                .await?
-                .unwrap_or_default();
         self.note_revision(heartbeat.revision)?;
 
         // After a promotion the archive lags behind: its newest history is still that of an ancestor.

@@ -15,7 +15,7 @@ use crate::{
     feed::JOURNAL,
     find_migration_fence,
     hold::{PEER_TIMEOUT, REPORT_PATH, Report},
-    remote::ClaimCheck,
+    remote::{ClaimCheck, is_recent},
 };
 
 /// The time between two checks of the members of both sites.
@@ -33,6 +33,13 @@ const NOTABLE_LEAD: i64 = SKIPPED_REVISIONS / 100;
 pub(crate) struct Checks {
     members: Option<Result<(), String>>,
     archive: Option<Result<(), String>>,
+}
+
+/// How the archive fails to be that of the followed cluster.
+pub(crate) struct Mismatch {
+    pub problem: String,
+    /// Whether another cluster writes to it now.
+    pub has_running_cluster: bool,
 }
 
 impl Standby {
@@ -83,8 +90,8 @@ impl Standby {
             };
             if self.remote.has_archive() && self.applied() > 0 && checked_at.elapsed() >= delay {
                 retry_delay = match self.check_archive().await {
-                    Ok(_) => Duration::ZERO,
-                    Err(_) => (retry_delay + MEMBERS_INTERVAL).min(MAX_ARCHIVE_RETRY_DELAY),
+                    Ok((_, None)) => Duration::ZERO,
+                    _ => (retry_delay + MEMBERS_INTERVAL).min(MAX_ARCHIVE_RETRY_DELAY),
                 };
                 checked_at = Instant::now();
             }
@@ -92,12 +99,45 @@ impl Standby {
         }
     }
 
-    pub(crate) async fn check_archive(&self) -> anyhow::Result<ClaimCheck> {
-        let check = self.remote.check_claim(&self.source()).await;
-        self.progress.lock().checks.archive = Some(check.as_ref().map(drop).map_err(format_error));
+    pub(crate) async fn check_archive(&self) -> anyhow::Result<(ClaimCheck, Option<Mismatch>)> {
+        let source = self.source();
+        let (check, mismatch) = tokio::join!(
+            self.remote.check_claim(&source),
+            self.find_mismatch(&source)
+        );
+        self.progress.lock().checks.archive = Some(match (&check, &mismatch) {
+            (Err(error), _) => Err(format_error(error)),
+            (_, Some(mismatch)) => Err(mismatch.problem.clone()),
+            _ => Ok(()),
+        });
         let check = check?;
         self.note_successor(check.earlier.as_slice()).await?;
-        Ok(check)
+        Ok((check, mismatch))
+    }
+
+    /// While the journal works, no feed would show that the archive is the wrong one.
+    async fn find_mismatch(&self, source: &str) -> Option<Mismatch> {
+        let (history, heartbeat) = self.remote.current_history().await.ok()?;
+        let (id, forks) = (&history.cluster_id, self.status().await.ok()?.forks);
+        if id != source && !forks.iter().any(|fork| fork.source == *id) {
+            return Some(Mismatch {
+                problem: format!(
+                    "the archive is that of cluster {id}, which a claim would not fence. Correct --cairn-remote-archive. If \
+                     that is the restored primary, run 'cairn standby rejoin' here, or stop it and wait a minute"
+                ),
+                has_running_cluster: is_recent(&heartbeat),
+            });
+        }
+        self.remote
+            .archive()
+            .await
+            .ok()?
+            .check_key(&history)
+            .err()?;
+        Some(Mismatch {
+            problem: "no --cairn-remote-archive-key-file fits the newest backups, so their last writes cannot be read".to_owned(),
+            has_running_cluster: false,
+        })
     }
 
     pub(crate) async fn keep_checking_members(&self) -> anyhow::Result<Infallible> {

@@ -168,7 +168,8 @@ impl Standby {
 
 impl Attempt<'_> {
     async fn run(&mut self, way: &Way, is_own_list: bool) -> anyhow::Result<Fork> {
-        let earlier_claim = self.check_archive().await?;
+        let is_forced = matches!(way, Way::Abandon(_));
+        let earlier_claim = self.check_archive(is_forced).await?;
         let own_list = self.standby.members();
         let (others, reserved) = join(
             self.standby.check_not_promoted(&own_list),
@@ -176,7 +177,6 @@ impl Attempt<'_> {
         )
         .await;
         others.and(reserved)?;
-        let is_forced = matches!(way, Way::Abandon(_));
         self.check_room(is_forced).await?;
         self.check_histories()?;
         self.check_successors()?;
@@ -208,7 +208,8 @@ impl Attempt<'_> {
             Way::Abandon(_) => self.drain_rest().await?,
         }
 
-        // The fence may have been among the last entries.
+        // The last entries may have changed both, above all those of a delayed standby.
+        self.check_room(is_forced).await?;
         self.check_migration_fence()?;
         let (first, mut fork) = self.choose_fork(is_forced)?;
         // The old primary may have acted on the claim of an interrupted attempt, so that fork is kept if possible.

@@ -1,15 +1,22 @@
 //! The other site: its members and its archive.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    time::Duration,
+};
 
 use anyhow::{Context, anyhow, ensure};
-use archive::{Archive, HeartbeatObject, History, Key, Keys, Location, Variables};
+use archive::{Archive, Heartbeat, HeartbeatObject, History, Key, Keys, Location, Variables};
 use client::{Members, SiteStatuses};
 use config::Site;
 use parking_lot::Mutex;
 use process::format_error;
 use proto::cairnpb::{Fork, SiteRole, site_change::Change};
-use succession::fork::find_successor;
+use succession::{
+    fork::find_successor,
+    history::{ids, is_same},
+};
 use tokio::{sync::OnceCell, time::timeout};
 
 /// The timeout of a question to the other site. A forced promotion waits for it when that site is gone.
@@ -18,6 +25,8 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// An archiver whose heartbeat is younger counts as running.
 const RECENT_MILLIS: i64 = 60_000;
+/// Maximum number of histories among which the current one is looked for, the newest first.
+const MAX_COMPARED_HISTORIES: usize = 4;
 pub(crate) const WITHOUT_CLAIM_HINT: &str =
     "If the archive is gone, and you know that no other standby is promoted, add --without-claim";
 
@@ -130,10 +139,35 @@ impl Remote {
         })
     }
 
-    async fn newest_history(&self) -> Option<(Archive, History)> {
-        let archive = self.archive().await.ok()?;
-        let newest = within_timeout(archive.list_histories()).await.ok()?.pop()?;
-        Some((archive, newest))
+    /// The history that is being archived, with the heartbeat of its cluster. After a restore was undone, that is not the
+    /// one that was created last.
+    pub(crate) async fn current_history(&self) -> anyhow::Result<(History, Heartbeat)> {
+        let archive = self.archive().await?;
+        let histories = within_timeout(archive.list_histories()).await?;
+        let newest = histories.last().context("the archive has no backup yet")?;
+        let recent = histories.iter().rev().take(MAX_COMPARED_HISTORIES);
+        let mut beats = BTreeMap::new();
+        for cluster_id in recent
+            .clone()
+            .map(|history| &history.cluster_id)
+            .collect::<BTreeSet<_>>()
+        {
+            let beat =
+                within_timeout(archive.heartbeat(cluster_id, &mut HeartbeatObject::default()))
+                    .await?;
+            beats.insert(cluster_id, beat.unwrap_or_default());
+        }
+
+        let last_activity = |history: &&History| {
+            let beat = &beats[&history.cluster_id];
+            let is_own = is_same(ids(&beat.lineage), ids(&history.lineage));
+            (
+                history.created.max(if is_own { beat.time } else { 0 }),
+                history.created,
+            )
+        };
+        let current = recent.max_by_key(last_activity).unwrap_or(newest);
+        Ok((current.clone(), beats[&current.cluster_id].clone()))
     }
 
     /// Fences the members that one of `forks` has replaced. They may be unable to ask, as after a change of the password.
@@ -152,14 +186,9 @@ impl Remote {
     }
 
     pub(crate) async fn has_recent_heartbeat(&self) -> bool {
-        let read = async {
-            let (archive, newest) = self.newest_history().await?;
-            within_timeout(archive.heartbeat(&newest.cluster_id, &mut HeartbeatObject::default()))
-                .await
-                .ok()?
-        };
-        read.await
-            .is_some_and(|beat| crate::now().saturating_sub(beat.time) < RECENT_MILLIS)
+        self.current_history()
+            .await
+            .is_ok_and(|(_, beat)| is_recent(&beat))
     }
 
     /// Checks that a member that gives up its data can get a new copy. `cluster_id` is that of the last known primary.
@@ -170,7 +199,7 @@ impl Remote {
         let answers = self.ask().await;
         let has_source = if self.members.is_none() && role == SiteRole::Standby {
             // A primary without a site name writes no heartbeat. A successor always has a name.
-            self.newest_history().await.is_some()
+            self.current_history().await.is_ok()
         } else if answers.statuses.is_empty() {
             self.has_recent_heartbeat().await
         } else {
@@ -224,6 +253,10 @@ impl Remote {
         }
         Ok(())
     }
+}
+
+pub(crate) fn is_recent(beat: &Heartbeat) -> bool {
+    crate::now().saturating_sub(beat.time) < RECENT_MILLIS
 }
 
 /// Fails if the other site is a standby with the writes of the cluster `successor`.

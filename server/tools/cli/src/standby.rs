@@ -147,12 +147,14 @@ async fn promote(
     };
     // A login can take longer than a look, so every second look gets the whole timeout.
     for client in [&impatient, members].into_iter().cycle() {
-        if client.site_statuses().await.statuses.iter().any(serves) {
+        let answers = client.site_statuses().await;
+        if answers.statuses.iter().any(serves) {
             break;
         }
         ensure!(
             Instant::now() < deadline,
-            "the standby is promoted, and does not serve yet. It needs a majority of its members: look at their logs"
+            "the standby is promoted, and is not seen to serve. It needs a majority of its members: look at their logs. {}",
+            answers.errors.join("; ")
         );
         sleep(POLL_INTERVAL).await;
     }

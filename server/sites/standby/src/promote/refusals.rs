@@ -13,16 +13,23 @@ use crate::{hold::Report, record::Following, remote::WITHOUT_CLAIM_HINT};
 
 impl Attempt<'_> {
     /// Returns the claim that the archive has already.
-    pub(super) async fn check_archive(&mut self) -> anyhow::Result<Option<Fork>> {
+    pub(super) async fn check_archive(&mut self, is_forced: bool) -> anyhow::Result<Option<Fork>> {
         if !self.claims {
             return Ok(None);
         }
         let check = self.standby.check_archive().await;
-        let check =
+        let (check, mismatch) =
             check.map_err(|error| anyhow!("{}. {WITHOUT_CLAIM_HINT}", format_error(&error)))?;
         if let Some(claim) = &check.earlier {
             let own = self.blank_fork();
             ensure!(is_same_standby(claim, &own), describe_rival(claim, &own));
+        }
+        if let Some(mismatch) = mismatch {
+            ensure!(
+                !is_forced || !mismatch.has_running_cluster,
+                mismatch.problem
+            );
+            self.warnings.push(mismatch.problem);
         }
         if !check.is_exclusive {
             let warning = "the archive's store has no conditional writes: check that no other standby is promoted";
@@ -48,7 +55,9 @@ impl Attempt<'_> {
                 !primary.iter().any(|(_, status)| status.has_leader),
                 problem
             );
-            self.warnings.push(problem);
+            if !self.warnings.contains(&problem) {
+                self.warnings.push(problem);
+            }
         }
         Ok(())
     }
