@@ -28,7 +28,7 @@ use standby::{Record, Remote, Role, Standby, find_migration_fence};
 use state::Error;
 use succession::{
     Fence, Token,
-    fork::{Relation, find_successor, relate, yield_to},
+    fork::{Relation, find_successor, has_missed, relate, yield_to},
 };
 use tokio::time::sleep;
 use tracing::{info, warn};
@@ -207,7 +207,7 @@ pub(crate) async fn status(shared: &Shared) -> anyhow::Result<SiteStatus> {
     Ok(status)
 }
 
-/// Shows this member's role to the members of its site that are still a standby.
+/// Shows this member's role to the members of its site that are still a standby, and hears of their promotion.
 pub(crate) fn peer_router(shared: &Arc<Shared>) -> Router {
     let report = async |State(shared): State<Arc<Shared>>| {
         let status = status(&shared)
@@ -215,9 +215,24 @@ pub(crate) fn peer_router(shared: &Arc<Shared>) -> Router {
             .map_err(|_| StatusCode::INTERNAL_SERVER_ERROR);
         status.map(|status| Json(serde_json::json!({ "status": status })))
     };
+    let own = Arc::clone(shared);
     Router::new()
         .route(standby::REPORT_PATH, get(report))
         .with_state(Arc::clone(shared))
+        .merge(standby::announcement_router(move |fork| {
+            join_late(Arc::clone(&own), fork)
+        }))
+}
+
+/// Joins the cluster that this site has become. Without a quorum the client port may stay closed, so no command could do it.
+async fn join_late(shared: Arc<Shared>, fork: Fork) -> anyhow::Result<()> {
+    ensure!(
+        has_missed(&status(&shared).await?, &fork),
+        "it belongs to cluster {}",
+        cluster_id(&shared)
+    );
+    let keep_data = true;
+    restart_as(&shared, &Record::Joining { fork, keep_data })
 }
 
 /// Executes a user's change. The error says what to do.

@@ -569,3 +569,29 @@ fn delayed_entries_count_against_the_quota_before_a_promotion() {
     assert_fails(&west.run(&abandon(&cluster_id(&west))), "fill its quota");
     east.run_ok("put key later");
 }
+
+#[test]
+fn member_that_was_down_all_along_joins_the_site_that_has_returned() {
+    let folder = tempfile::tempdir().unwrap();
+    let [mut east, mut west] =
+        [("east", 3), ("west", 1)].map(|(name, size)| Site::new(folder.path(), name, size));
+    let to_east = Link::to(&east.urls, Duration::ZERO);
+    east.start_primary(&[west.remote_flag()]);
+    west.launch_standby(&[format!("--cairn-remote={}", to_east.endpoints())]);
+    west.wait_until_following(&east, "journal");
+    to_east.set_cut(true);
+    // This write also makes the commit of the naming entry durable at each member.
+    east.run_ok("put key only-east");
+    east.wait_for_all(|status| status["revision"] == 2);
+    east.servers[2].kill();
+    west.run_ok(&abandon(&cluster_id(&west)));
+    let (others, way_back) = (east.client_of(0..2), abandon(&cluster_id(&west)));
+    others.wait_for_all(|status| status["role"] == "superseded");
+
+    drop(west);
+    // Each member shows the role just before it restarts.
+    wait_until("the return", || others.run(&way_back).code == 0);
+    east.servers[2].relaunch();
+    east.wait_for_all(|status| status["revision"].as_i64() > Some(2 * BILLION));
+    assert!(folder.path().join("east2/member.superseded").exists());
+}

@@ -21,7 +21,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use proto::cairnpb::{
     FirstMember, Fork, Promote, Rejoin, SiteStatus, Unfence, promote::Way, site_change::Change,
 };
-use succession::{Fence, Token, fork::follows_promoted_cluster, history};
+use succession::{Fence, Token, fork::follows_promoted_cluster};
 
 use super::{
     EtcdStep, Facts, RecordStep, Step, Verdict, VolumeStep, backup::maintain_backups,
@@ -186,42 +186,12 @@ pub(super) fn adopt_promoted_cluster(facts: &Facts<'_>) -> Option<Verdict> {
             volume.preconditions.clone(),
         ));
         (!deferred::is_deferred(facts, step.name())).then_some(step)
-    });
+    })?;
     Some(Verdict::working(
-        step.or_else(|| bring_back_late_member(facts, site))?,
+        step,
         "Promoting",
         "recording the promotion on the members' objects",
     ))
-}
-
-/// A member that was down while its site replaced its own successor goes the same way. The new cluster then takes it in.
-fn bring_back_late_member(facts: &Facts<'_>, active: &SiteStatus) -> Option<Step> {
-    let observed = facts.observed;
-    let fork = active
-        .forks
-        .last()
-        .filter(|fork| fork.cluster_id == active.cluster_id)?;
-    observed.sites.iter().find_map(|(number, late)| {
-        let is_unaware = !observed.is_standby_member(*number)
-            && late.cluster_id != fork.source
-            && history::is_same(history::ids(&late.histories), &fork.source_history);
-        let change = match &late.successor {
-            Some(successor) if successor.cluster_id == fork.source => Change::Promote(Promote {
-                way: Some(Way::Abandon(fork.source.clone())),
-                members: Vec::new(),
-                without_claim: true,
-            }),
-            None if is_unaware => Change::Supersede(Fork {
-                source: late.cluster_id.clone(),
-                cluster_id: fork.source.clone(),
-                site: fork.site.clone(),
-                is_forced: true,
-                ..Fork::default()
-            }),
-            _ => return None,
-        };
-        ask(facts, *number, change)
-    })
 }
 
 /// Decides for a site that is not the primary, or is to be demoted.

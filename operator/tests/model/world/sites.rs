@@ -5,7 +5,11 @@ use std::collections::BTreeMap;
 use contract::{Identity, Pod};
 use planner::etcd::Member;
 use proto::cairnpb::{Fork, Promote, SiteRole, SiteStatus, promote::Way, site_change::Change};
-use succession::{Fence, Token, fork::find_successor, history};
+use succession::{
+    Fence, Token,
+    fork::{find_successor, has_missed},
+    history,
+};
 
 use crate::model::world::{Cluster, World, data_pvc_of, string_of, version::ClusterVersion};
 
@@ -128,10 +132,11 @@ impl World {
                 .get(&pod_uid)
                 .filter(|process| process.has_server() && !process.is_partitioned)?;
             let pvc_uid = string_of(&self.store.pvc(&name)?["metadata"]["uid"]);
-            let status = match self.sites.roles.get(&pvc_uid) {
+            let mut status = match self.sites.roles.get(&pvc_uid) {
                 Some(status) => status.clone(),
                 None => self.status_of_primary(process.cluster_and_member_id?.0),
             };
+            status.member.clone_from(&name);
             Some(Server {
                 name,
                 pod_uid,
@@ -303,9 +308,11 @@ impl World {
             .members
             .iter()
             .find(|member| member.name == server.name)?;
-        if server.status.role() != SiteRole::Standby
-            || !["", &fork.source].contains(&&*server.status.cluster_id)
-        {
+        let joins = match server.status.role() {
+            SiteRole::Standby => ["", &fork.source].contains(&&*server.status.cluster_id),
+            _ => has_missed(&server.status, fork),
+        };
+        if !joins {
             return None;
         }
         self.disks.get_mut(&server.pvc_uid)?.data = Some((cluster, member.id));

@@ -113,7 +113,7 @@ pub(crate) async fn send(
 /// Tells a member that has missed its promotion about it. Only a member that has the fork's state may call this.
 ///
 /// # Errors
-/// The member is down, or no standby.
+/// The member is down, or has other data.
 pub async fn announce(
     peers: &peer::Client,
     member: &FirstMember,
@@ -122,6 +122,20 @@ pub async fn announce(
     send(peers, &member.peer_urls, &Request::Join(fork.clone()))
         .await
         .map(drop)
+}
+
+/// The route by which a member that is no standby hears [`announce`].
+pub fn announcement_router<F: Future<Output = anyhow::Result<()>> + Send + 'static>(
+    join: impl Fn(Fork) -> F + Clone + Send + Sync + 'static,
+) -> Router {
+    let serve = move |body: Bytes| async move {
+        let served = match serde_json::from_slice(&body) {
+            Ok(Request::Join(fork)) => join(fork).await,
+            _ => Err(anyhow!("it is no standby")),
+        };
+        served.map_err(|error| (StatusCode::CONFLICT, format_error(&error)))
+    };
+    Router::new().route(PATH, post(serve))
 }
 
 impl Standby {

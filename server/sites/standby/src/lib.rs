@@ -32,7 +32,7 @@ mod standby;
 mod status;
 mod times;
 
-pub use hold::{REPORT_PATH, announce};
+pub use hold::{REPORT_PATH, announce, announcement_router};
 pub use log::Log;
 pub use record::Record;
 pub use remote::Remote;

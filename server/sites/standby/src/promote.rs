@@ -247,7 +247,7 @@ impl Attempt<'_> {
         self.warnings.extend(
             self.absences
                 .iter()
-                .map(|absence| format!("{absence}. It joins when it is back as a standby")),
+                .map(|absence| format!("{absence}. It joins when it is back")),
         );
         Ok(fork)
     }

@@ -146,6 +146,18 @@ pub fn follows_promoted_cluster(own: &SiteStatus) -> bool {
             .is_some_and(|fork| fork.cluster_id == own.cluster_id)
 }
 
+/// Whether a member that is no standby has missed this promotion of its own site. One that serves has not.
+pub fn has_missed(own: &SiteStatus, fork: &Fork) -> bool {
+    let is_source = history::is_same(history::ids(&own.histories), &fork.source_history);
+    let is_outdated = match &own.successor {
+        Some(successor) => successor.cluster_id == fork.source,
+        None => is_source && !own.has_leader,
+    };
+    is_outdated
+        && fork.site == own.site
+        && fork.members.iter().any(|member| member.name == own.member)
+}
+
 /// Whether two forks are attempts of the same standby. Sites may have the same name by mistake, but no peer URL.
 pub fn is_same_standby(first: &Fork, second: &Fork) -> bool {
     let urls = |fork: &Fork| -> Vec<String> {
