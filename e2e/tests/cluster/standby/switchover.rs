@@ -31,11 +31,11 @@ async fn history_holds_there_and_back_under_load() {
         "writes paused for {:?}",
         both.load.finish().await.longest_write_pause
     );
-    assert_success(run_documented(
-        &pages::command(PAGE, "status --endpoints"),
-        &east,
-        &west,
-    ));
+    // The members' last checks of each other may be from the time of the restarts.
+    let status = pages::command(PAGE, "status --endpoints");
+    wait_until("a green status", || {
+        run_documented(&status, &east, &west).code == 0
+    });
     // The checker would notice a bumped revision, and this a needless copy.
     for server in &east.servers {
         assert!(

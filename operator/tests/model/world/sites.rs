@@ -285,7 +285,7 @@ impl World {
 
     /// Lets one server notice what has happened to the sites.
     pub(super) fn tick_sites(&mut self) {
-        if self.sites.remote.is_none() && self.sites.roles.is_empty() {
+        if self.sites.remote.is_none() && self.sites.promotions.is_empty() {
             return;
         }
         for server in self.servers() {

@@ -57,6 +57,8 @@ impl Standby {
 
     /// Compares the copy before a base replaces it: a primary that has started from an old disk has kept its identity.
     pub(crate) async fn compare_before_base(&self, primary: &SiteStatus) -> anyhow::Result<()> {
+        // After a start, the last writes may be only in the log.
+        self.wait_until_replayed().await;
         let (revision, compacted) = {
             let state = self.host.state();
             (state.view.revision(), state.view.compact_revision())
