@@ -499,3 +499,30 @@ fn commands_of_the_readme_work_on_an_empty_store() {
         .run(&console)
         .assert(0, &["only reads", "http://127.0.0.1:", "/?secret="]);
 }
+
+#[test]
+fn undo_refuses_the_backups_of_another_cluster() {
+    for kind in [Kind::Cairn, Kind::Etcd] {
+        let [staging, production] = [kind; 2].map(|kind| Fixture::start(kind, &[]));
+        staging.fill("/app/", 1, b"staging");
+        production.fill("/app/", 50, b"production");
+        for fixture in [&staging, &production] {
+            fixture.run("backup now --archive archive").assert(0, &[]);
+            fixture.run("snapshot save snapshot").assert(0, &[]);
+        }
+        let expected = production.values("/");
+
+        for source in ["archive", "snapshot"] {
+            let undo = format!("undo --prefix /app/ --to newest --yes --{source}");
+            let foreign = format!("{undo} {}", staging.folder.path().join(source).display());
+            production
+                .run(&foreign)
+                .assert(1, &["nothing was written", "another cluster"]);
+            production
+                .run(&format!("{foreign} --other-history"))
+                .assert(0, &["Wrote 50 keys"]);
+            production.run(&format!("{undo} {source}")).assert(0, &[]);
+            assert_eq!(production.values("/"), expected);
+        }
+    }
+}

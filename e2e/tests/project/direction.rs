@@ -59,7 +59,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("proxy", Io, "address connector metrics proto tls"),
     // (crate, layer, the workspace crates that it may depend on)
     ("api", Io, "audit budget failpoint http2 limiter logging metrics proto rest spans state succession"),
-    ("inspect", Io, "client mvcc proto"),
+    ("inspect", Io, "client mvcc proto succession"),
     ("console", Io, "client inspect proto succession"),
     ("mcp", Io, "client inspect metrics oidc proto"),
     ("peer", Io, "address connector failpoint proto state tls"),
@@ -68,7 +68,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("sim", Io, "checker consensus mvcc proto state succession wal watch"),
     ("datadir", Io, "bolt config consensus contract engine failpoint mvcc peer process snapshot state wal"),
     ("follower", Io, "client config contract cutover datadir engine failpoint metrics mvcc peer process proto \
-        snapshot state wal x509"),
+        snapshot state succession wal x509"),
     ("standby", Io, "archive client config contract cutover datadir engine failpoint metrics mvcc peer process \
         proto snapshot state succession wal"),
     ("fuzz", Io, "api archive bolt config consensus contract http2 inspect limiter mcp mvcc oidc peer proto \

@@ -68,6 +68,28 @@ fn copy_of_a_wiped_source_is_saved() {
     migration.wait_until_following();
 }
 
+#[tokio::test]
+async fn copy_is_saved_when_a_wiped_source_has_overtaken_it() {
+    for (key, compacts) in [("key", false), ("other", true)] {
+        let mut source = Source::start(Kind::Etcd35, 1, &[]);
+        assert_success(source.etcdctl("put key precious"));
+        let migration = source.follow(&[]);
+        migration.new[0].signal("STOP");
+        source.servers[0].kill();
+        fs::remove_dir_all(source.folder.path().join("old0")).unwrap();
+        source.servers[0].restart();
+        for _ in 0..20 {
+            assert_success(source.etcdctl(&format!("put {key} new")));
+        }
+        if compacts {
+            assert_success(source.etcdctl(&format!("compact {}", revision(&source).await)));
+        }
+
+        migration.new[0].signal("CONT");
+        migration.wait_for_all(|status| status["problem"].to_string().contains("saved-copy.db"));
+    }
+}
+
 #[test]
 fn copy_is_saved_when_a_restore_raises_the_revision() {
     let mut source = Source::start(Kind::Etcd35, 1, &[]);

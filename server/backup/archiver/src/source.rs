@@ -16,6 +16,7 @@ use jiff::Timestamp;
 use mvcc::Revision;
 use prost::Message;
 use proto::{etcdserverpb::InternalRaftRequest, keys};
+use succession::history::ids;
 use tokio::{sync::mpsc, task::spawn_blocking};
 use tonic::async_trait;
 
@@ -69,7 +70,10 @@ async fn import_snapshot(path: &Path, scratch: &ScratchDir) -> Result<Source> {
         let engine = replay::engines_in(&temp_dir).clear_and_build(index, None)?;
         state::import(&engine, &snapshot)?;
         let view = mvcc::Store::open(Arc::new(engine))?.view();
-        Ok(Source::Store(Arc::new(LocalStore::new(view, temp_dir))))
+        let history = ids(&state::site::read_histories(view.snapshot())?).to_vec();
+        Ok(Source::Store(Arc::new(LocalStore::new(
+            view, history, temp_dir,
+        ))))
     });
     with_progress(|| "importing the snapshot".to_owned(), import).await?
 }
@@ -105,9 +109,10 @@ impl inspect::Archive for Reader {
                 .await?;
 
         let view = replayed.machine.published().view.clone();
+        let history = ids(&replayed.machine.published().histories).to_vec();
         let state = State {
             revision: view.revision(),
-            store: Arc::new(LocalStore::new(view, replayed.into_files())),
+            store: Arc::new(LocalStore::new(view, history, replayed.into_files())),
         };
         Ok((state, warnings))
     }

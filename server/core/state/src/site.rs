@@ -106,7 +106,10 @@ pub fn forks<S: Read>(view: &View<S>) -> Result<Vec<Fork>, Fatal> {
 }
 
 /// The histories in a state. An unreadable row counts as missing: the history then gets a new ID, which replaces no copy.
-pub(crate) fn read_histories(rows: &impl Read) -> Result<Vec<History>, Fatal> {
+///
+/// # Errors
+/// The engine fails.
+pub fn read_histories(rows: &impl Read) -> Result<Vec<History>, Fatal> {
     let row = rows.get(Family::Cluster, HISTORIES_KEY)?;
     Ok(row
         .and_then(|row| serde_json::from_slice(&row).ok())

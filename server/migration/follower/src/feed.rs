@@ -29,7 +29,7 @@ const MAX_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// The engine is flushed after this many bytes of events. A follower has no log, and fetches the rest again after a crash.
 const FLUSH_AT_BYTES: usize = 16 << 20;
-const SOURCE_IS_BEHIND: &str = "the source is behind the copy, as after a restore";
+const SOURCE_IS_BEHIND: &str = "the source lacks writes of the copy, as after a restore";
 
 /// How long a watch may be silent. It doubles with each stall at the same revision: etcd's time to cut a revision into
 /// fragments grows with the square of its events, so a watch that starts over too soon would never get a large one.
@@ -162,7 +162,9 @@ impl Follower {
     async fn resume_watch(&self) -> Result<Events, Interruption> {
         let voter = self.choose_voter().await?;
         let revision = *self.revision.borrow();
-        if voter.revision().await? < revision {
+        if voter.revision().await? < revision
+            || self.has_last_change(&voter, revision).await? == Some(false)
+        {
             return Err(Interruption::Stale(SOURCE_IS_BEHIND));
         }
         Ok(voter.watch(revision).await?)

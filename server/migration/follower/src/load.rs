@@ -75,7 +75,11 @@ impl Follower {
         let known_index = self.progress.lock().source_index;
         let voter = self.choose_voter().await?;
         Ok(voter.revision().await? < revision
-            || voter.current_status().await?.raft_index < known_index)
+            || voter.current_status().await?.raft_index < known_index
+            || match self.has_last_change(&voter, revision).await? {
+                Some(has_it) => !has_it,
+                None => !self.has_old_keys(&voter, revision).await?,
+            })
     }
 
     /// A later copy could not be saved beside it.
@@ -83,8 +87,8 @@ impl Follower {
         let saved = self.config.data_dir.join(SAVED_FILE);
         ensure!(
             !saved.exists(),
-            "the source has lost writes: it was wiped or restored. The snapshot {} has them. Restore the source from it \
-             if you need them, and move it away to follow again",
+            "the source lacks writes of the copy, and may have been wiped or restored. The snapshot {} has them. \
+             Restore the source from it if you need them, and move it away to follow again",
             saved.display()
         );
         Ok(())

@@ -186,9 +186,29 @@ impl Voter {
         request: RangeRequest,
     ) -> Result<RangeResponse, Status> {
         let response = client.send(&self.member, &request, async |channel, request| {
-            KvClient::new(channel).range(request).await
+            KvClient::new(channel)
+                .max_decoding_message_size(MAX_MESSAGE_BYTES)
+                .range(request)
+                .await
         });
         Ok(response.await?.into_inner())
+    }
+
+    /// Reads a range; `None` if its revision is compacted.
+    pub(crate) async fn read(
+        &self,
+        request: RangeRequest,
+    ) -> anyhow::Result<Option<RangeResponse>> {
+        let client = if request.range_end.is_empty() {
+            &self.client
+        } else {
+            &self.client.with_call_timeout(SCAN_TIMEOUT)
+        };
+        match self.range(client, request).await {
+            Ok(response) => Ok(Some(response)),
+            Err(error) if error.message().contains("has been compacted") => Ok(None),
+            Err(error) => Err(self.error(&error)),
+        }
     }
 
     /// The client URLs in the member list at which this cluster answers. Others, such as `localhost`, may lead anywhere.
@@ -241,11 +261,7 @@ impl Voter {
                 serializable: true,
                 ..probe_request()
             };
-            match self.range(&self.client, request).await {
-                Ok(_) => Ok(false),
-                Err(error) if error.message().contains("has been compacted") => Ok(true),
-                Err(error) => Err(self.error(&error)),
-            }
+            anyhow::Ok(self.read(request).await?.is_none())
         };
 
         let (mut compacted, mut readable) = (known.max(1), newest);

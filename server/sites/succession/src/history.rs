@@ -6,6 +6,7 @@
 use proto::{
     cairnpb::History,
     etcdserverpb::{AlarmRequest, alarm_request::AlarmAction},
+    mvccpb::KeyValue,
 };
 
 /// The type of alarms that the naming entry lists. It stays in logs and archives, so it must not change.
@@ -79,6 +80,18 @@ pub fn may_replace(source: &[History], copy: &[History], index: u64) -> bool {
     continues(source, copy, index).unwrap_or(ids(copy).is_empty())
 }
 
+/// What a key of a later state shows about a history without an ID, such as that of etcd: whether it descends from a copy
+/// at `revision`, which has this key as `copied`. `None` if the key was created since.
+pub fn key_descends(later: &KeyValue, copied: Option<&KeyValue>, revision: i64) -> Option<bool> {
+    let fits = |copied: &KeyValue| {
+        copied == later
+            || (later.mod_revision > revision
+                && later.create_revision == copied.create_revision
+                && (1..=later.mod_revision - revision).contains(&(later.version - copied.version)))
+    };
+    (later.create_revision <= revision).then(|| copied.is_some_and(fits))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -109,6 +122,33 @@ mod tests {
 
         begin(&mut source, 0, 9);
         assert!(!may_replace(&source, &copy, 1));
+    }
+
+    #[test]
+    fn key_that_is_older_than_a_copy_must_be_in_it() {
+        let key = |create_revision, mod_revision, version| KeyValue {
+            create_revision,
+            mod_revision,
+            version,
+            ..KeyValue::default()
+        };
+        let copied = key(3, 5, 2);
+        for (later, expected) in [
+            (key(3, 5, 2), Some(true)),
+            (key(3, 12, 4), Some(true)),
+            (key(3, 12, 5), Some(false)),
+            (key(3, 12, 2), Some(false)),
+            (key(3, 6, 3), Some(false)),
+            (key(4, 12, 3), Some(false)),
+            (key(11, 12, 2), None),
+        ] {
+            assert_eq!(
+                key_descends(&later, Some(&copied), 10),
+                expected,
+                "{later:?}"
+            );
+        }
+        assert_eq!(key_descends(&copied, None, 10), Some(false));
     }
 
     #[test]

@@ -215,6 +215,9 @@ pub struct UndoFlags {
     /// Resume or revert an undo: change no key that was written after this revision
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     pub planned_at: Option<i64>,
+    /// Accept an archive or a snapshot of another cluster
+    #[arg(long)]
+    pub other_history: bool,
     /// Show the plan, and change nothing
     #[arg(long)]
     pub dry_run: bool,

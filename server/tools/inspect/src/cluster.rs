@@ -9,7 +9,10 @@ use futures::{
     stream::{self, BoxStream},
 };
 use proto::{
-    cairnpb::{UsageRequest, usage_client::UsageClient},
+    cairnpb::{
+        SiteStatus, SiteStatusRequest, UsageRequest, site_client::SiteClient,
+        usage_client::UsageClient,
+    },
     etcdserverpb::{
         LeaseTimeToLiveRequest, RangeRequest, RangeResponse, StatusRequest, TxnRequest,
         TxnResponse, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
@@ -26,7 +29,7 @@ use tonic::{
 };
 
 use crate::{
-    Compacted, Span, Store, Writable,
+    Compacted, Identity, Span, Store, Writable,
     store::{MAX_PAGE_BYTES, PageTooLarge},
 };
 
@@ -291,6 +294,36 @@ impl Writable for Cluster {
             LeaseClient::new(channel).lease_time_to_live(request).await
         });
         Ok(Some(response.await?.ttl).filter(|seconds| *seconds >= 0))
+    }
+
+    async fn identity(&self, span: &Span) -> Result<Identity> {
+        let probe = RangeRequest {
+            key: span.bounds().0,
+            count_only: true,
+            ..RangeRequest::default()
+        };
+        let header = self.range(probe).await?.header.unwrap_or_default();
+
+        let status = self.call(SiteStatusRequest {}, |channel, request| async {
+            SiteClient::new(channel).status(request).await
+        });
+        let is_hidden = |CallError(status): &CallError| {
+            matches!(status.code(), Code::Unimplemented | Code::PermissionDenied)
+        };
+        let status = match status.await {
+            Err(error) if error.downcast_ref().is_some_and(is_hidden) => SiteStatus::default(),
+            status => status?,
+        };
+        // The history of a promoted cluster has that cluster's ID.
+        let replaced = status
+            .forks
+            .into_iter()
+            .flat_map(|fork| fork.source_history.into_iter().chain([fork.source]));
+        let own = status.histories.into_iter().flat_map(|history| history.ids);
+        Ok(Identity {
+            cluster_id: header.cluster_id,
+            lineage: replaced.chain(own).collect(),
+        })
     }
 }
 

@@ -34,5 +34,5 @@ pub use local::{LocalStore, read_events};
 pub use point::Point;
 pub use source::{Archive, Period, Source};
 pub use space::{Folder, LargeKey, Size, Space};
-pub use store::{Compacted, Pages, Span, State, Store, Writable};
+pub use store::{Compacted, Identity, Pages, Span, State, Store, Writable};
 pub use traffic::{Rate, Traffic};

@@ -27,6 +27,7 @@ const PIECE_BYTES: usize = 1 << 20;
 /// A state that no longer changes.
 pub struct LocalStore<S> {
     database: Arc<Database<S>>,
+    history: Vec<String>,
 }
 
 /// Fields are dropped in order, so the view closes before its files are deleted.
@@ -36,14 +37,15 @@ struct Database<S> {
 }
 
 impl<S> LocalStore<S> {
-    /// `files` is dropped after the last read has ended.
-    pub fn new(view: View<S>, files: impl Send + Sync + 'static) -> Self {
+    /// `history` has the IDs of the state's history. `files` is dropped after the last read has ended.
+    pub fn new(view: View<S>, history: Vec<String>, files: impl Send + Sync + 'static) -> Self {
         let database = Database {
             view,
             _files: Box::new(files),
         };
         Self {
             database: Arc::new(database),
+            history,
         }
     }
 }
@@ -83,6 +85,10 @@ impl<S: Read + Send + Sync + 'static> Store for LocalStore<S> {
             }
         });
         pieces.boxed()
+    }
+
+    fn saved_history(&self) -> Option<&[String]> {
+        Some(&self.history)
     }
 }
 

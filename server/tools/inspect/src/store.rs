@@ -46,6 +46,11 @@ pub trait Store: Send + Sync {
     async fn max_measured_revisions(&self) -> i64 {
         i64::MAX
     }
+
+    /// If this is a backup: the IDs of its history, which may have none.
+    fn saved_history(&self) -> Option<&[String]> {
+        None
+    }
 }
 
 /// A store that an undo can write to.
@@ -56,6 +61,25 @@ pub trait Writable: Store {
 
     /// The remaining seconds of a lease; `None` if it does not exist.
     async fn time_to_live(&self, lease: i64) -> Result<Option<i64>>;
+
+    /// Which cluster answers. It needs only the permission to read `span`.
+    async fn identity(&self, span: &Span) -> Result<Identity>;
+}
+
+/// What tells a cluster from another one at the same address.
+#[derive(Clone, Debug, Default)]
+pub struct Identity {
+    /// The cluster's ID. Clusters with the same flags share it.
+    pub cluster_id: u64,
+    /// The IDs of its ancestors, and then of its own history. etcd has none, and only root may read them.
+    pub lineage: Vec<String>,
+}
+
+impl Identity {
+    /// The part on which all members agree.
+    pub(crate) fn current(&self) -> (u64, Option<&String>) {
+        (self.cluster_id, self.lineage.last())
+    }
 }
 
 /// A revision that was needed has been compacted.

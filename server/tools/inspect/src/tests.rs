@@ -41,6 +41,7 @@ struct MemoryStore {
     max_txn_ops: usize,
     /// This many transactions are answered. The next one is applied, but its answer is lost.
     answered_txns: Mutex<usize>,
+    cluster_id: Mutex<u64>,
 }
 
 #[derive(Clone, Debug)]
@@ -56,6 +57,7 @@ impl MemoryStore {
             states: Mutex::new(vec![Keys::new()]),
             max_txn_ops,
             answered_txns: Mutex::new(usize::MAX),
+            cluster_id: Mutex::new(1),
         };
         writes.iter().for_each(|write| store.write(write));
         Arc::new(store)
@@ -121,7 +123,7 @@ impl MemoryStore {
     }
 
     fn local(&self) -> LocalStore<MemSnapshot> {
-        LocalStore::new(self.store.lock().view(), ())
+        LocalStore::new(self.store.lock().view(), Vec::new(), ())
     }
 }
 
@@ -169,6 +171,13 @@ impl Writable for MemoryStore {
         let row = self.change(|writer| writer.row(Family::Lease, &lease.to_be_bytes()))?;
         Ok(row.map(|_| 60))
     }
+
+    async fn identity(&self, _: &Span) -> Result<Identity> {
+        Ok(Identity {
+            cluster_id: *self.cluster_id.lock(),
+            lineage: vec!["parent".into(), "own".into()],
+        })
+    }
 }
 
 fn block_on<T>(future: impl Future<Output = Result<T>>) -> T {
@@ -190,6 +199,7 @@ fn options(prefix: &str) -> Options {
         only_missing: false,
         leased: Leased::Skip,
         planned_at: None,
+        allows_other_history: false,
         scratch_dir: std::env::temp_dir(),
     }
 }
@@ -444,5 +454,87 @@ fn leased_keys_follow_the_option() {
             skipped,
             "{leased:?}"
         );
+    }
+}
+
+fn store_with(keys: &[&str]) -> Arc<MemoryStore> {
+    let store = MemoryStore::new(128, &[]);
+    keys.iter().for_each(|key| store.put(key, "value", 0));
+    store
+}
+
+fn back_up(store: &MemoryStore, history: Option<&str>) -> State {
+    let ids = Vec::from_iter(history.map(str::to_owned));
+    State {
+        store: Arc::new(LocalStore::new(store.store.lock().view(), ids, ())),
+        revision: store.revision(),
+    }
+}
+
+#[test]
+fn backup_of_another_history_is_refused() {
+    for is_compacted in [false, true] {
+        let cluster = store_with(&["config", "a/1", "a/2"]);
+        if is_compacted {
+            cluster.change(|writer| writer.compact(4)).unwrap();
+        }
+        for (keys, history, is_accepted) in [
+            (&["config", "a/1"][..], None, true),
+            (&["config"], None, true),
+            (&["config", "a/1", "a/2", "a/lost"], None, true),
+            (&["a/other"], Some("parent"), true),
+            (&["config", "a/1"], Some("clone"), false),
+            (&["config", "a/other"], None, false),
+            (&["other", "a/1"], None, false),
+            (&["w", "x", "y", "z"], None, false),
+            (&[], None, false),
+        ] {
+            let (past, mut options) = (back_up(&store_with(keys), history), options("a/"));
+            let plan = block_on(async { Ok(Plan::new(&past, cluster.clone(), &options).await) });
+            assert_eq!(
+                plan.is_ok(),
+                is_accepted,
+                "{keys:?} {history:?} {is_compacted}"
+            );
+            options.allows_other_history = true;
+            block_on(Plan::new(&past, cluster.clone(), &options));
+        }
+    }
+}
+
+#[test]
+fn plan_is_not_applied_to_another_cluster() {
+    let cluster = store_with(&["a/1", "a/2"]);
+    let plan = |revision| {
+        block_on(Plan::new(
+            &cluster.state(revision),
+            cluster.clone(),
+            &options("a/"),
+        ))
+    };
+    let shown = plan(2);
+    assert_eq!(shown.checksum(), plan(2).checksum());
+    assert_ne!(shown.checksum(), plan(1).checksum());
+
+    *cluster.cluster_id.lock() = 2;
+    assert_ne!(shown.checksum(), plan(2).checksum());
+    let applied = block_on(async { Ok(shown.apply(&Progress::default()).await) });
+    assert!(applied.unwrap_err().is::<undo::OtherCluster>());
+    assert_eq!(cluster.revision(), 3);
+}
+
+proptest! {
+    #[test]
+    fn own_backup_is_never_taken_for_another_history(before in writes(30), after in writes(30), compacts: bool) {
+        let cluster = MemoryStore::new(128, &before);
+        let past = back_up(&cluster, None);
+        after.iter().for_each(|write| cluster.write(write));
+        if compacts {
+            let newest = cluster.revision();
+            cluster.change(|writer| writer.compact(newest)).unwrap();
+        }
+        let options = Options { only_missing: true, ..options("a") };
+        let plan = block_on(async { Ok(Plan::new(&past, cluster, &options).await) });
+        prop_assert_eq!(plan.err().map(|error| error.to_string()), None);
     }
 }

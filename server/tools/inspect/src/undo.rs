@@ -5,23 +5,30 @@
 //! write that is repeated after a timeout, or by a resumed undo, has no second effect.
 
 mod apply;
+mod origin;
 mod spool;
 
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    hash::{DefaultHasher, Hash, Hasher},
+    path::PathBuf,
+    sync::Arc,
+};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use bytes::Bytes;
 use proto::mvccpb::KeyValue;
 use rustc_hash::FxHashMap;
 
-pub use self::apply::{Progress, Revert};
+pub use self::apply::{OtherCluster, Progress, Revert};
 use self::spool::{Spool, Step};
-use crate::{Difference, Differences, Span, State, Writable, store::TooOld};
+use crate::{Difference, Differences, Identity, Span, State, Writable, store::TooOld};
 
 /// The number of keys of each kind that a plan and its result name. The others are only counted.
 pub const NAMED_KEYS: usize = 20;
 /// Maximum number of leases whose existence is remembered.
 const MAX_KNOWN_LEASES: usize = 100_000;
+const OTHER_HISTORY_HINT: &str = "Check the endpoints and the backup. To use it anyway, run 'cairn undo' with --other-history, \
+                                  or set to.history in an EtcdRestore";
 
 /// What happens to keys that had a lease, or have one now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,6 +53,8 @@ pub struct Options {
     pub leased: Leased,
     /// The revision of an earlier plan. Keys that have changed since are not written.
     pub planned_at: Option<i64>,
+    /// Whether the earlier state may be that of another cluster.
+    pub allows_other_history: bool,
     /// The folder for the plan's temporary file.
     pub scratch_dir: PathBuf,
 }
@@ -132,21 +141,35 @@ pub struct Plan {
     /// Whether `planned_at` is compacted, so that a key that was deleted since then would be recreated.
     pub is_outdated: bool,
     cluster: Arc<dyn Writable>,
+    identity: Identity,
+    span: Span,
     steps: Spool,
+    hasher: DefaultHasher,
 }
 
 impl Plan {
     /// Compares `past` with the cluster. It writes nothing.
     ///
     /// # Errors
-    /// A store fails, or the temporary file cannot be written.
+    /// `past` is of another cluster, a store fails, or the temporary file cannot be written.
     pub async fn new(past: &State, cluster: Arc<dyn Writable>, options: &Options) -> Result<Self> {
         let span = &options.span;
+        let identity = cluster.identity(span).await?;
         let present = match State::at(cluster.clone(), span, options.planned_at).await {
             // The revision of each key still shows a later write. A later deletion can no longer be seen.
             Err(error) if error.is::<TooOld>() => State::at(cluster.clone(), span, None).await?,
             present => present?,
         };
+        let descends = if options.allows_other_history {
+            Some(true)
+        } else {
+            origin::descends(&present, &identity, past, span).await?
+        };
+        ensure!(
+            descends != Some(false),
+            "the backup is of another cluster, or of another history of this one. {OTHER_HISTORY_HINT}"
+        );
+
         let mut plan = Self {
             to_revision: past.revision,
             planned_at: options.planned_at.unwrap_or(present.revision),
@@ -155,6 +178,9 @@ impl Plan {
                 .planned_at
                 .is_some_and(|revision| revision != present.revision),
             cluster,
+            identity,
+            span: span.clone(),
+            hasher: DefaultHasher::new(),
             steps: Spool::create(&options.scratch_dir)?,
         };
 
@@ -170,7 +196,20 @@ impl Plan {
                 .await?;
             plan.summary.add(action, &key);
         }
+
+        // After the deletion of all keys nothing is left to compare, and nothing to lose.
+        ensure!(
+            descends.is_some() || plan.summary.writes() == plan.summary.of(Action::Recreate).count,
+            "nothing shows that the backup is of this cluster, and the undo would change or delete keys. {OTHER_HISTORY_HINT}"
+        );
         Ok(plan)
+    }
+
+    /// A checksum of the cluster's identity and of all differences. It can differ between two builds.
+    pub fn checksum(&self) -> u64 {
+        let mut hasher = self.hasher.clone();
+        self.identity.current().hash(&mut hasher);
+        hasher.finish()
     }
 
     /// What a person should know before the writes, in sentences.
@@ -214,6 +253,8 @@ impl Plan {
             after: present,
         } = difference;
         let guard = present.as_ref().map_or(0, |kv| kv.mod_revision);
+        // Before the leases are looked up, which may expire between two equal plans.
+        (&key, past.as_ref().map(|kv| &kv.value), guard).hash(&mut self.hasher);
         if guard > self.planned_at {
             return Ok(Action::Conflict);
         }

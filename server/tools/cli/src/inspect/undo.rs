@@ -8,7 +8,7 @@ use contract::backup::{UNDO_HAD_CONFLICTS, Undone};
 use inspect::{
     Point, Span, State,
     text::{count, escape, number},
-    undo::{Action, Leased, Options, Plan, Progress, Summary},
+    undo::{Action, Leased, Options, OtherCluster, Plan, Progress, Summary},
 };
 use process::{command::CommandError, format_error};
 use serde::Serialize;
@@ -95,6 +95,9 @@ async fn plan_and_apply(command: &Inspect, flags: &UndoFlags) -> anyhow::Result<
         );
         // The point may have been a time ago, which would mean another one in the next run.
         if let Err(error) = applied.await {
+            if error.is::<OtherCluster>() {
+                return Err(error.context("nothing was written"));
+            }
             note!(
                 "To resume the undo, run the same command with --to {point} --planned-at {planned_at}"
             );
@@ -138,6 +141,7 @@ async fn make_plan(command: &Inspect, flags: &UndoFlags, point: Point) -> anyhow
             LeasedKeys::Detach => Leased::Detach,
         },
         planned_at: flags.planned_at,
+        allows_other_history: flags.other_history,
         scratch_dir: command
             .source
             .scratch_dir

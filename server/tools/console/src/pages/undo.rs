@@ -109,6 +109,7 @@ async fn make_plan(
         only_missing: query.has("missing"),
         leased: choice.map(|(_, leased, _)| leased).unwrap_or_default(),
         planned_at,
+        allows_other_history: false,
         scratch_dir: app.options.scratch_dir.clone(),
     };
     ensure!(
@@ -138,6 +139,7 @@ fn plan_link(query: &Params, point: Point, plan: &Plan) -> Link {
         .with("leases", query.bytes("leases"))
         .with_flag("missing", query.has("missing"))
         .with_number("planned", Some(plan.planned_at))
+        .with("checksum", plan.checksum().to_string())
 }
 
 async fn show_plan(
@@ -177,10 +179,15 @@ pub(crate) async fn apply(Request { app, query, .. }: Request) -> Result<Outcome
     let point = Point::parse(&query.text("to").unwrap_or_default(), Timestamp::now())?;
     let (plan, _) = make_plan(&app, &query, point, query.number("planned")?).await?;
     let span = query.span();
-    if plan.is_outdated {
+    if plan.is_outdated || query.text("checksum") != Some(plan.checksum().to_string()) {
+        let cause = if plan.is_outdated {
+            "the cluster has compacted the revision of your plan"
+        } else {
+            "your plan was for another cluster, or for other writes"
+        };
         // The plan that the person saw is gone, and this one could write further keys.
         let body = html! {
-            p.notice.warning { strong { "Nothing was written: the cluster has compacted the revision of your plan." } " This is a new one." }
+            p.notice.warning { strong { "Nothing was written: " (cause) "." } " This is a new one." }
             (show_plan(&app, &query, point, None).await?)
         };
         return Ok(Outcome::Show(StatusCode::CONFLICT, to_page(&span, body)));

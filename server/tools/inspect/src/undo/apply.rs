@@ -26,6 +26,13 @@ const SIZE_ERRORS: [&str; 3] = [
 ];
 const LEASE_NOT_FOUND: &str = "requested lease not found";
 
+/// The plan is void, and must not be resumed.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "another cluster answers than the one that the plan was made for. Check the endpoints, and make a new plan"
+)]
+pub struct OtherCluster;
+
 /// What an undo has done so far. It stays valid when the undo fails or is cancelled.
 #[derive(Debug, Default)]
 pub struct Progress {
@@ -78,6 +85,11 @@ impl Plan {
     /// # Errors
     /// The cluster refuses a write, or does not answer. Earlier transactions stay applied.
     pub async fn apply(self, progress: &Progress) -> Result<()> {
+        // A person may take long to decide, and a tunnel or a name may lead elsewhere by then.
+        ensure!(
+            self.cluster.identity(&self.span).await?.current() == self.identity.current(),
+            OtherCluster
+        );
         for action in [Action::SkipLeased, Action::Conflict] {
             progress.summary.lock().0[action as usize] = self.summary.of(action).clone();
         }
