@@ -102,7 +102,7 @@ fn in_parallel<T>(jobs: impl Iterator<Item = T> + Send, work: impl Fn(T) + Sync)
 }
 
 #[test]
-#[ignore = "it takes long, and can find the known faults of a standby: make e2e ONLY='--ignored --nocapture explorer::'"]
+#[ignore = "ten minutes: make full SHARD=explorer"]
 fn no_sequence_breaks_a_law() {
     let plans: Vec<(String, Plan)> = match env::var("CAIRN_PLAN") {
         Ok(text) => vec![(

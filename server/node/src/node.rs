@@ -491,6 +491,9 @@ fn spawn_member_tasks(
     if !config.site.name.is_empty() || shared.site.is_superseded() {
         tasks.spawn(site::watch(Arc::clone(shared)));
     }
+    if config.site.archive.is_some() {
+        tasks.spawn(site::watch_archive(Arc::clone(shared)));
+    }
     if config.lease_checkpoint {
         shared.lock_lessor().enable_checkpoints();
         tasks.spawn(tasks::checkpoint_leases(Arc::clone(shared)));

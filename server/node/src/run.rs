@@ -20,7 +20,7 @@ pub use self::exit::report_invalid_flags;
 use self::listeners::{ClientRoutes, Listeners, Servers};
 use crate::{
     addresses, discover, follow, guard, node::Node, security::MemberTls, settings,
-    shared::StopReason, startup_router::StartupRouter,
+    shared::StopReason, site, startup_router::StartupRouter,
 };
 
 /// How long shutdown waits for the tasks of interrupted calls to finish their spans and audit records.
@@ -99,7 +99,7 @@ async fn run(
         config.client_memory_bytes = budget::default_bytes();
     }
 
-    if standby::is_empty_beside_primary(config).await? {
+    if standby::is_empty_beside_primary(config, || site::peer_client(config)).await? {
         warn!("this member has no data, and the other site has: it begins as a standby");
         config.site.begins_as_standby = true;
     }

@@ -34,13 +34,17 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::{
+    addresses,
     backend::NodeBackend,
     journal,
+    security::MemberTls,
     shared::{Shared, StopReason},
 };
 
 /// How often a primary asks the other site for a successor, and tells absent members of its own promotion.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest time between two looks at the other site's archive, whose requests are billed.
+const MAX_ARCHIVE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// A member's site.
 pub(crate) struct Site {
@@ -165,6 +169,16 @@ impl Site {
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct OtherSuccessor(String);
+
+/// Reaches the other members of the site before the node has started.
+pub(crate) fn peer_client(config: &Config) -> anyhow::Result<peer::Client> {
+    let tls = MemberTls::load(config, tls::ExpectedName::Host)?;
+    Ok(peer::Client::new(
+        tls.peer(),
+        config.raft_write_timeout,
+        addresses::local_address(config),
+    ))
+}
 
 fn cluster_id(shared: &Shared) -> String {
     format!("{:x}", shared.settings.cluster_id)
@@ -569,6 +583,36 @@ pub(crate) async fn watch(shared: Arc<Shared>) {
         {
             let _ =
                 propose_alarm(&shared, AlarmAction::Activate, Fence::for_site(&fork.site)).await;
+        }
+    }
+}
+
+/// The task that finds the successor of a restored cluster by its heartbeat. With a new cluster ID, no claim names this one.
+pub(crate) async fn watch_archive(shared: Arc<Shared>) {
+    let (site, mut last_beat, mut interval) = (&shared.site, None, WATCH_INTERVAL);
+    while !site.is_superseded() {
+        sleep(interval).await;
+        interval = (2 * interval).min(MAX_ARCHIVE_INTERVAL);
+        let is_restored = shared.published.load().histories.len() > 1;
+        if !is_restored || !site.remote.ask().await.statuses.is_empty() {
+            last_beat = None;
+            continue;
+        }
+        let (Some(other), Ok(own)) = (site.remote.ask_archive().await, status(&shared).await)
+        else {
+            continue;
+        };
+
+        // The restore may have been made because that site has just died, so only a new heartbeat counts.
+        let is_alive = last_beat
+            .replace(other.current_at)
+            .is_some_and(|last| last < other.current_at);
+        if is_alive
+            && other.site != own.site
+            && let Some(fork) = yield_to(&own, &other)
+            && let Err(error) = give_way(&shared, fork, false).await
+        {
+            return shared.fail_node(format_error(&error));
         }
     }
 }

@@ -93,6 +93,8 @@ pub enum Step {
     /// Whether each site can only read the archive of the other.
     ReadOnlyArchives(bool),
     ChangePassword,
+    /// The archives get their other encryption key.
+    ChangeKey,
     /// A standby gets a quota below the size of its data.
     ShrinkQuota(Place),
     /// Writes so much that the logs are truncated.
@@ -146,12 +148,12 @@ impl Plan {
         if settings.contains(&Setting::Migration) {
             author.migrate();
         }
-        for _ in 0..author.random.random_range(2..=4) {
-            let procedure = author.choose_procedure();
-            author.follow(&procedure);
+        for _ in 0..author.random.random_range(1..=3) {
             if author.random.random_bool(0.5) {
                 author.maintain(&settings);
             }
+            let procedure = author.choose_procedure();
+            author.follow(&procedure);
         }
         Self {
             settings,
@@ -288,6 +290,7 @@ impl Author {
             (Step::Fill, None),
             (Step::Replace(standby), Some(Setting::ThreeMembers(standby))),
             (Step::ChangePassword, Some(Setting::Passwords)),
+            (Step::ChangeKey, Some(Setting::Archives)),
             (Step::ReadOnlyArchives(true), Some(Setting::Archives)),
         ];
         // A change that needs a setting has fewer chances, so it weighs more.

@@ -149,6 +149,9 @@ impl World {
                 // The mount is busy while a claim is written.
                 within(LIMIT, || self.mount_archives(flags).ok()).unwrap();
             }
+            // With the archive as its only feed, a delayed standby would load the current state.
+            Step::ChangeKey if self.has(Setting::Delay) || !self.is_green() => {}
+            Step::ChangeKey => self.change_key(),
             Step::ChangePassword => self.change_password(),
             Step::ShrinkQuota(place) if !self.is_standby(place, All) => {}
             Step::ShrinkQuota(place) => self.restart_with_quota(place, true),

@@ -73,6 +73,8 @@ pub struct World {
     settings: Vec<Setting>,
     folder: PathBuf,
     launches: usize,
+    /// The files with the current and the former key of the archives.
+    keys: [&'static str; 2],
 }
 
 impl World {
@@ -92,6 +94,7 @@ impl World {
             settings: settings.to_vec(),
             folder: folder.to_owned(),
             launches: 0,
+            keys: ["a.key", "b.key"],
         };
         for place in [Etcd, East, West] {
             let size = if world.has(Setting::ThreeMembers(place)) {
@@ -107,6 +110,9 @@ impl World {
             fs::create_dir_all(world.path(name)).unwrap();
         }
         world.mount_archives(MsFlags::empty()).unwrap();
+        for key in world.keys {
+            fs::write(world.path(key), key[..1].repeat(42) + "A=").unwrap();
+        }
         fs::write(world.path("password"), "root").unwrap();
         world
     }
@@ -260,8 +266,9 @@ impl World {
             (
                 self.has(Setting::Archives),
                 format!(
-                    "--cairn-remote-archive=remote-archives/{}",
-                    place.other().name()
+                    "--cairn-remote-archive=remote-archives/{} --cairn-remote-archive-key-file={}",
+                    place.other().name(),
+                    self.keys.join(",")
                 ),
             ),
             (
@@ -397,11 +404,21 @@ impl World {
 
         if place != Etcd && self.has(Setting::Archives) && !self.is_archiving(place) {
             let (name, endpoints) = (place.name(), self.endpoints(place, All));
+            let [key, former] = self.keys;
             let command = self.command(
                 Kind::Cairn,
-                &format!("backup run --archive=archives/{name} --endpoints={endpoints}"),
+                &format!("backup run --archive=archives/{name} --endpoints={endpoints} --encryption-key-file={key} \
+                     --former-encryption-key-file={former}"),
             );
             self.site(place).archiver = Some(self.spawn(&format!("{name}-archiver"), command));
+        }
+    }
+
+    pub fn change_key(&mut self) {
+        self.keys.reverse();
+        for place in [East, West] {
+            self.site(place).archiver = None;
+            self.start(place);
         }
     }
 

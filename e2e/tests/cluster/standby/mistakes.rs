@@ -3,8 +3,8 @@
 use std::{fs, path::Path, process::Command, time::Duration};
 
 use e2e::{
-    Kind, Link, Server, client::short_log_flags, etcdctl::assert_success, migration::migrate,
-    sites::Site, tool,
+    Kind, Link, Process, Server, client::short_log_flags, etcdctl::assert_success,
+    migration::migrate, sites::Site, tool,
 };
 
 use super::{assert_fails, cluster_id, etcdctl, read, start_pair, wait_until};
@@ -21,6 +21,34 @@ fn wait_for_problem(site: &Site, text: &str) {
 
 fn wait_until_green(site: &Site) {
     wait_until("a green status", || site.run("standby status").code == 0);
+}
+
+/// East, a standby that follows only its archive, and its archiver.
+fn start_archive_pair(folder: &Path, standby_flags: &[String]) -> (Site, Site, Process) {
+    let [mut east, mut west] = ["east", "west"].map(|name| Site::new(folder, name, 1));
+    east.start_primary(&[west.archive_flag()]);
+    let archiver = east.start_archiver();
+    west.launch_standby(&[&[east.archive_flag()], standby_flags].concat());
+    wait_until_green(&west);
+    (east, west, archiver)
+}
+
+/// East with three members, a standby that has just lost its way there, and that way.
+fn start_cut_pair(folder: &Path) -> (Site, Site, Link) {
+    let [mut east, mut west] =
+        [("east", 3), ("west", 1)].map(|(name, size)| Site::new(folder, name, size));
+    let to_east = Link::to(&east.urls, Duration::ZERO);
+    east.start_primary(&[west.remote_flag()]);
+    west.launch_standby(&[format!("--cairn-remote={}", to_east.endpoints())]);
+    west.wait_until_following(&east, "journal");
+    to_east.set_cut(true);
+    (east, west, to_east)
+}
+
+/// Saves `backup.db`, and returns the line of `member list` for [`restore`].
+fn back_up(folder: &Path, east: &Site) -> String {
+    east.run_ok(&format!("snapshot save {}/backup.db", folder.display()));
+    assert_success(etcdctl(east, "member list"))
 }
 
 fn wipe(folder: &Path, site: &mut Site) {
@@ -102,11 +130,7 @@ fn restore_shows_in_the_archive_and_its_revisions_are_skipped() {
     let archiver = east.start_archiver();
     west.launch_standby(&[east.archive_flag()]);
     wait_until_green(&west);
-    east.run_ok(&format!(
-        "snapshot save {}/backup.db",
-        folder.path().display()
-    ));
-    let member = assert_success(etcdctl(&east, "member list"));
+    let member = back_up(folder.path(), &east);
 
     drop(archiver);
     restore(folder.path(), &mut east, &member, "etcd-cluster");
@@ -172,11 +196,7 @@ fn members_that_were_left_out_make_no_second_primary() {
 #[test]
 fn wiped_successor_is_not_promoted_again_from_the_old_archive() {
     let folder = tempfile::tempdir().unwrap();
-    let [mut east, mut west] = ["east", "west"].map(|name| Site::new(folder.path(), name, 1));
-    east.start_primary(&[]);
-    let archiver = east.start_archiver();
-    west.launch_standby(&[east.archive_flag()]);
-    wait_until_green(&west);
+    let (east, mut west, archiver) = start_archive_pair(folder.path(), &[]);
     let promote = abandon(&cluster_id(&east));
     drop((archiver, east));
     west.run_ok(&promote);
@@ -190,13 +210,7 @@ fn wiped_successor_is_not_promoted_again_from_the_old_archive() {
 #[test]
 fn superseded_site_returns_when_its_successor_is_gone() {
     let folder = tempfile::tempdir().unwrap();
-    let [mut east, mut west] =
-        [("east", 3), ("west", 1)].map(|(name, size)| Site::new(folder.path(), name, size));
-    let to_east = Link::to(&east.urls, Duration::ZERO);
-    east.start_primary(&[west.remote_flag()]);
-    west.launch_standby(&[format!("--cairn-remote={}", to_east.endpoints())]);
-    west.wait_until_following(&east, "journal");
-    to_east.set_cut(true);
+    let (mut east, mut west, to_east) = start_cut_pair(folder.path());
     east.run_ok("put key only-east");
     west.run_ok(&abandon(&cluster_id(&east)));
     east.wait_for_all(|status| status["role"] == "superseded");
@@ -375,11 +389,7 @@ fn space_that_the_primary_has_freed_is_free_after_a_promotion() {
 fn restored_backup_gives_way_to_the_successor_that_serves() {
     let folder = tempfile::tempdir().unwrap();
     let (mut east, mut west) = start_pair(folder.path(), 1, &[], |member| member);
-    east.run_ok(&format!(
-        "snapshot save {}/backup.db",
-        folder.path().display()
-    ));
-    let member = assert_success(etcdctl(&east, "member list"));
+    let member = back_up(folder.path(), &east);
     west.run_ok("standby switchover");
 
     restore(folder.path(), &mut east, &member, "another");
@@ -445,11 +455,7 @@ fn successor_fences_a_primary_that_cannot_ask() {
 #[test]
 fn standby_keeps_its_copy_when_the_archive_is_gone() {
     let folder = tempfile::tempdir().unwrap();
-    let [mut east, mut west] = ["east", "west"].map(|name| Site::new(folder.path(), name, 1));
-    east.start_primary(&[]);
-    let archiver = east.start_archiver();
-    west.launch_standby(&[east.archive_flag()]);
-    wait_until_green(&west);
+    let (east, west, archiver) = start_archive_pair(folder.path(), &[]);
     drop(archiver);
     fs::rename(east.archive(), folder.path().join("gone")).unwrap();
     assert_fails(&west.run("standby rejoin"), "keeps its data");
@@ -513,16 +519,8 @@ fn primary_on_an_old_disk_does_not_replace_the_copy() {
 #[test]
 fn standby_follows_the_original_again_after_a_restore_is_undone() {
     let folder = tempfile::tempdir().unwrap();
-    let [mut east, mut west] = ["east", "west"].map(|name| Site::new(folder.path(), name, 1));
-    east.start_primary(&[]);
-    let archiver = east.start_archiver();
-    west.launch_standby(&[east.archive_flag()]);
-    wait_until_green(&west);
-    east.run_ok(&format!(
-        "snapshot save {}/backup.db",
-        folder.path().display()
-    ));
-    let member = assert_success(etcdctl(&east, "member list"));
+    let (mut east, mut west, archiver) = start_archive_pair(folder.path(), &[]);
+    let member = back_up(folder.path(), &east);
     let (data, kept) = (folder.path().join("east0"), folder.path().join("kept"));
 
     drop(archiver);
@@ -567,19 +565,15 @@ fn delayed_entries_count_against_the_quota_before_a_promotion() {
     wait_until_green(&west);
     east.run_ok(&format!("put key {}", "v".repeat(100_000)));
     assert_fails(&west.run(&abandon(&cluster_id(&west))), "fill its quota");
+    wait_for_problem(&west, "fill its quota");
+    assert_eq!(read(&west, "key"), "");
     east.run_ok("put key later");
 }
 
 #[test]
 fn member_that_was_down_all_along_joins_the_site_that_has_returned() {
     let folder = tempfile::tempdir().unwrap();
-    let [mut east, mut west] =
-        [("east", 3), ("west", 1)].map(|(name, size)| Site::new(folder.path(), name, size));
-    let to_east = Link::to(&east.urls, Duration::ZERO);
-    east.start_primary(&[west.remote_flag()]);
-    west.launch_standby(&[format!("--cairn-remote={}", to_east.endpoints())]);
-    west.wait_until_following(&east, "journal");
-    to_east.set_cut(true);
+    let (mut east, west, _to_east) = start_cut_pair(folder.path());
     // This write also makes the commit of the naming entry durable at each member.
     east.run_ok("put key only-east");
     east.wait_for_all(|status| status["revision"] == 2);
@@ -594,4 +588,74 @@ fn member_that_was_down_all_along_joins_the_site_that_has_returned() {
     east.servers[2].relaunch();
     east.wait_for_all(|status| status["revision"].as_i64() > Some(2 * BILLION));
     assert!(folder.path().join("east2/member.superseded").exists());
+}
+
+#[test]
+fn wiped_member_of_a_former_primary_learns_its_role_at_its_own_site() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut east, west, to_east) = start_cut_pair(folder.path());
+    to_east.set_cut(false);
+    east.run_ok("put key value");
+    west.run_ok("standby switchover");
+    east.wait_until_following(&west, "journal");
+    let promote = abandon(&cluster_id(&west));
+    drop(west);
+
+    wipe(folder.path(), &mut east);
+    east.servers[0].relaunch();
+    east.wait_for_all(|status| status["role"] == "standby");
+    east.run_ok(&promote);
+    east.wait_until_primary();
+    assert_eq!(east.client_of(0..1).run_ok("get key"), "key\nvalue\n");
+}
+
+#[test]
+#[ignore = "it waits for heartbeats: make full SHARD=standby"]
+fn restore_with_a_new_id_finds_its_successor_in_the_archive() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut east, west, archiver) = start_archive_pair(folder.path(), &[]);
+    let member = back_up(folder.path(), &east);
+    drop(archiver);
+    restore(folder.path(), &mut east, &member, "another");
+    west.run_ok(&abandon(&cluster_id(&west)));
+
+    let _archiver = west.start_archiver();
+    east.servers[0].relaunch();
+    east.wait_for_all(|status| status["role"] == "superseded");
+    west.run_ok("put key value");
+}
+
+#[test]
+#[ignore = "a promotion waits a minute for the token: make full SHARD=standby"]
+fn void_token_keeps_the_delay_of_a_standby_that_cannot_ask() {
+    let folder = tempfile::tempdir().unwrap();
+    let (east, west, _archiver) = start_archive_pair(
+        folder.path(),
+        &[
+            "--cairn-standby-delay=1h",
+            "--cairn-wal-segment-bytes=65536",
+        ]
+        .map(str::to_owned),
+    );
+    let demote = || {
+        format!(
+            "standby promote --promotion-token={}",
+            east.run_ok("standby demote --successor=west").trim()
+        )
+    };
+    let void = demote();
+    east.run_ok("standby cancel --force");
+    east.run_ok("put key waits");
+    wait_until("the write in the standby's log", || {
+        let mut files = fs::read_dir(folder.path().join("west0/member/wal.standby")).unwrap();
+        files.any(|file| {
+            String::from_utf8_lossy(&fs::read(file.unwrap().path()).unwrap_or_default())
+                .contains("waits")
+        })
+    });
+
+    assert_fails(&west.run(&void), "no majority has reached the state");
+    assert_eq!(read(&west, "key"), "");
+    west.run_ok(&demote());
+    assert_eq!(read(&west, "key"), "waits");
 }

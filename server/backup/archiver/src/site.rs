@@ -58,6 +58,7 @@ pub(super) async fn run(archive: Archive, members: Members) {
                 revision: status.revision,
                 lineage: status.histories.clone(),
                 forks: status.forks.clone(),
+                is_fenced: status.role() == SiteRole::Fenced,
                 hash: hash
                     .filter(|(id, _)| id == cluster_id)
                     .map(|(_, hash)| hash),

@@ -4,6 +4,7 @@
 use std::{convert::Infallible, time::Duration};
 
 use anyhow::{Context, bail, ensure};
+use client::Member;
 use futures::future::join_all;
 use process::format_error;
 use proto::cairnpb::{FirstMember, Fork, SiteRole, SiteStatus};
@@ -16,6 +17,7 @@ use crate::{
     find_migration_fence,
     hold::{PEER_TIMEOUT, REPORT_PATH, Report},
     remote::{ClaimCheck, is_recent},
+    standby::initial_cluster,
 };
 
 /// The time between two checks of the members of both sites.
@@ -33,6 +35,8 @@ const NOTABLE_LEAD: i64 = SKIPPED_REVISIONS / 100;
 pub(crate) struct Checks {
     members: Option<Result<(), String>>,
     archive: Option<Result<(), String>>,
+    /// The size of the primary's data, which a delayed copy has after a promotion.
+    primary_bytes: i64,
 }
 
 /// How the archive fails to be that of the followed cluster.
@@ -69,13 +73,29 @@ impl Standby {
 
     /// Why a cluster with this member would accept no writes.
     pub(crate) fn find_refusal(&self) -> Option<String> {
+        let primary_bytes = self.progress.lock().checks.primary_bytes;
         let (size, quota) = (
-            self.host.state().view.size_in_use(),
+            self.host.state().view.size_in_use().max(primary_bytes),
             state::cost::quota(self.config.quota_bytes)?,
         );
         (size + MIN_FREE_BYTES > quota).then(|| {
             format!("its {size} bytes fill its quota of {quota}. Raise its --quota-backend-bytes")
         })
+    }
+
+    /// The members of the followed cluster that answer, the newest first.
+    pub(crate) async fn ask_primary(&self) -> Vec<(Member, SiteStatus)> {
+        self.members_of_source(self.remote.ask().await.statuses)
+    }
+
+    /// Lets the entries that wait for the delay count against the quota.
+    pub(crate) async fn measure_primary(&self, primary: &[(Member, SiteStatus)]) {
+        if self.delay_millis() > 0
+            && let (Some(members), Some((member, _))) = (&self.remote.members, primary.first())
+            && let Ok(status) = members.with_call_timeout(PEER_TIMEOUT).status(member).await
+        {
+            self.progress.lock().checks.primary_bytes = status.db_size_in_use;
+        }
     }
 
     pub(crate) async fn keep_checking_archive(&self) -> anyhow::Result<Infallible> {
@@ -165,6 +185,7 @@ impl Standby {
             answers.errors.join("; ")
         );
         let primary = self.members_of_source(answers.statuses);
+        self.measure_primary(&primary).await;
         if let Some((_, status)) = primary.first() {
             ensure!(status.has_leader, "the primary has no leader");
             ensure!(
@@ -216,14 +237,18 @@ impl Standby {
 
     /// Replaces the list from the time of the demotion, once all members in `--initial-cluster` run with that very flag.
     async fn adopt_initial_cluster(&self) -> anyhow::Result<()> {
-        let (members, listed) = (self.members(), self.initial_cluster());
+        let (members, listed) = (self.members(), initial_cluster(&self.config));
         // The first members of a cluster that has grown agree on their old flag too.
         if members == listed || listed.len() < members.len() {
             return Ok(());
         }
         let agrees =
             |report: Option<Report>| report.is_some_and(|report| report.initial_cluster == listed);
-        if self.ask_members(&listed).await.into_iter().all(agrees) {
+        if ask_members(&self.peers, &self.config.site.name, &listed)
+            .await
+            .into_iter()
+            .all(agrees)
+        {
             self.remember(|following| following.members = listed)?;
         }
         Ok(())
@@ -234,7 +259,10 @@ impl Standby {
         &self,
         members: &[FirstMember],
     ) -> anyhow::Result<Vec<Option<Report>>> {
-        let (own, reports) = (self.status().await?, self.ask_members(members).await);
+        let (own, reports) = (
+            self.status().await?,
+            ask_members(&self.peers, &self.config.site.name, members).await,
+        );
         for Report { status, .. } in reports.iter().flatten() {
             if let Some(fork) = find_successor(&own, &status.forks) {
                 self.note_successor(&status.forks).await?;
@@ -247,16 +275,6 @@ impl Standby {
             }
         }
         Ok(reports)
-    }
-
-    async fn ask_members(&self, members: &[FirstMember]) -> Vec<Option<Report>> {
-        let ask = async |member: &FirstMember| {
-            let body = timeout(PEER_TIMEOUT, self.peers.get(&member.peer_urls, REPORT_PATH)).await;
-            let report: Report = serde_json::from_slice(&body.ok()??).ok()?;
-            (report.status.member == member.name && report.status.site == self.config.site.name)
-                .then_some(report)
-        };
-        join_all(members.iter().map(ask)).await
     }
 
     /// Remembers the one of `forks` that replaces the followed cluster. Its members may be down during a later promotion.
@@ -278,4 +296,18 @@ impl Standby {
             }
         })
     }
+}
+
+/// The reports of those members of the site that answer.
+pub(crate) async fn ask_members(
+    peers: &peer::Client,
+    site: &str,
+    members: &[FirstMember],
+) -> Vec<Option<Report>> {
+    let ask = async |member: &FirstMember| {
+        let body = timeout(PEER_TIMEOUT, peers.get(&member.peer_urls, REPORT_PATH)).await;
+        let report: Report = serde_json::from_slice(&body.ok()??).ok()?;
+        (report.status.member == member.name && report.status.site == site).then_some(report)
+    };
+    join_all(members.iter().map(ask)).await
 }

@@ -83,10 +83,7 @@ impl Standby {
     }
 
     async fn ask_for_hash(&self, revision: i64) -> Option<KeysHash> {
-        let (member, _) = self
-            .members_of_source(self.remote.ask().await.statuses)
-            .into_iter()
-            .next()?;
+        let (member, _) = self.ask_primary().await.into_iter().next()?;
         let response = self
             .remote
             .members

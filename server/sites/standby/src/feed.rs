@@ -439,7 +439,7 @@ impl Standby {
     }
 
     async fn read_rest_of_journal(&self) -> Result<(), Interruption> {
-        let mut primary = self.members_of_source(self.remote.ask().await.statuses);
+        let mut primary = self.ask_primary().await;
         let end = self.log.extent().last_index();
         primary.retain(|(_, status)| status.index > end);
         primary.sort_by_key(|(_, status)| std::cmp::Reverse(status.index));

@@ -21,7 +21,10 @@ use prost::Message;
 use proto::cairnpb::{FirstMember, FollowResponse, Fork, SiteStatus};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use succession::fork::{Relation, relate};
+use succession::{
+    Token,
+    fork::{Relation, relate},
+};
 use tokio::{
     task::AbortHandle,
     time::{Instant, sleep},
@@ -29,8 +32,10 @@ use tokio::{
 use tracing::warn;
 
 use crate::{
-    Record, Standby, describe_with_digest, find_migration_fence, record::Following,
-    role::new_cluster, standby::Control,
+    Record, Standby, describe_with_digest, find_migration_fence,
+    record::Following,
+    role::new_cluster,
+    standby::{Control, initial_cluster},
 };
 
 const PATH: &str = "/cairn/standby";
@@ -205,7 +210,7 @@ impl Standby {
         Report {
             status,
             members: self.members(),
-            initial_cluster: self.initial_cluster(),
+            initial_cluster: initial_cluster(&self.config),
             refusal: self.find_refusal(),
             has_migration_fence: find_migration_fence(&self.host.state()).is_some(),
             record: Some(self.following()),
@@ -291,6 +296,12 @@ impl Standby {
         goal: Goal,
         mut warnings: Vec<String>,
     ) -> anyhow::Result<Report> {
+        if let Goal::Token(token) = &goal
+            && self.delay_millis() > 0
+        {
+            self.wait_for_fence(token.parse::<Token>().map_err(anyhow::Error::msg)?.fence)
+                .await?;
+        }
         self.control.send_replace(Control {
             stops_feeds: !matches!(goal, Goal::Token(_)),
             skips_delay: true,

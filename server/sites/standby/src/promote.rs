@@ -170,6 +170,11 @@ impl Attempt<'_> {
     async fn run(&mut self, way: &Way, is_own_list: bool) -> anyhow::Result<Fork> {
         let is_forced = matches!(way, Way::Abandon(_));
         let earlier_claim = self.check_archive(is_forced).await?;
+        if self.standby.delay_millis() > 0 {
+            self.standby
+                .measure_primary(&self.standby.ask_primary().await)
+                .await;
+        }
         let own_list = self.standby.members();
         let (others, reserved) = join(
             self.standby.check_not_promoted(&own_list),
@@ -491,9 +496,7 @@ impl Attempt<'_> {
             .map(|(_, report)| report.status.index)
             .min()
             .unwrap_or_default();
-        let primary = self
-            .standby
-            .members_of_source(self.standby.remote.ask().await.statuses);
+        let primary = self.standby.ask_primary().await;
         ensure!(
             !primary
                 .iter()
@@ -645,9 +648,7 @@ impl Attempt<'_> {
             .filter(|_| self.owns_fence)
         {
             // The members are still reserved, so no other attempt can rely on this fence.
-            let primary = self
-                .standby
-                .members_of_source(self.standby.remote.ask().await.statuses);
+            let primary = self.standby.ask_primary().await;
             let own_fence = Fence::for_site(&self.standby.config.site.name);
             let is_lifted = match primary.first() {
                 // The request has timed out, and another site was faster.

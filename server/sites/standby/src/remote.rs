@@ -12,7 +12,7 @@ use client::{Members, SiteStatuses};
 use config::Site;
 use parking_lot::Mutex;
 use process::format_error;
-use proto::cairnpb::{Fork, SiteRole, site_change::Change};
+use proto::cairnpb::{Fork, SiteRole, SiteStatus, site_change::Change};
 use succession::{
     fork::find_successor,
     history::{ids, is_same},
@@ -183,6 +183,24 @@ impl Remote {
                     .await;
             }
         }
+    }
+
+    /// The promoted cluster that writes to the other site's archive. `current_at` is the time of its last heartbeat.
+    pub async fn ask_archive(&self) -> Option<SiteStatus> {
+        let (history, beat) = self.current_history().await.ok()?;
+        let fork = beat
+            .forks
+            .last()
+            .filter(|fork| fork.cluster_id == history.cluster_id && !beat.is_fenced)?;
+        Some(SiteStatus {
+            site: fork.site.clone(),
+            cluster_id: history.cluster_id,
+            revision: beat.revision,
+            current_at: beat.time,
+            histories: beat.lineage,
+            forks: beat.forks,
+            ..SiteStatus::default()
+        })
     }
 
     pub(crate) async fn has_recent_heartbeat(&self) -> bool {

@@ -3,7 +3,10 @@
 use std::{convert::Infallible, time::Duration};
 
 use datadir::{read_small_file, write_synced};
+use prost::Message;
+use proto::etcdserverpb::{InternalRaftRequest, alarm_request::AlarmAction};
 use state::journal::without_members;
+use succession::Fence;
 use tokio::time::{sleep, timeout};
 
 use crate::{Standby, now, run_blocking, times::Times};
@@ -47,6 +50,42 @@ impl Standby {
         match self.delay_millis() {
             delay if delay == 0 || skips_delay || progress.is_loading => u64::MAX,
             delay => progress.times.index_at(now().saturating_sub(delay)),
+        }
+    }
+
+    /// Returns when the log ends behind this fence. It applies nothing, so a void token leaves the delay as it is.
+    pub(crate) async fn wait_for_fence(&self, fence: Fence) -> anyhow::Result<()> {
+        let (mut index, mut is_raised) = self.progress.lock().fence_search;
+        loop {
+            self.progress.lock().fence_search = (index, is_raised);
+            let state = self.host.state();
+            if state.applied.index >= index {
+                (index, is_raised) = (state.applied.index, state.alarms.fence() == Some(fence));
+            }
+            let last = self.log.extent().last_index();
+            if is_raised && index >= last {
+                return Ok(());
+            }
+
+            let entries = if index < last {
+                self.log.read(index, last).await?
+            } else {
+                Vec::new()
+            };
+            if entries.is_empty() {
+                sleep(DUE_INTERVAL).await;
+            }
+            for entry in entries.into_iter().map(without_members) {
+                index = entry.index();
+                if let Ok(InternalRaftRequest {
+                    alarm: Some(alarm), ..
+                }) = Message::decode(entry.data.unwrap_or_default())
+                    && alarm.action() != AlarmAction::Get
+                    && Fence::of_alarm(alarm.alarm, alarm.member_id) == Some(fence)
+                {
+                    is_raised = alarm.action() == AlarmAction::Activate;
+                }
+            }
         }
     }
 

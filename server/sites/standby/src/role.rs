@@ -20,8 +20,10 @@ use wal::{Metadata, OsVfs, Wal};
 
 use crate::{
     Record, Remote,
+    check::ask_members,
     log::{self, NO_IDS},
     record::Following,
+    standby::initial_cluster,
 };
 
 /// What is appended to the name of a folder whose data is kept.
@@ -72,7 +74,10 @@ impl Role {
 ///
 /// # Errors
 /// The flags for the other site are unusable, or the disk fails.
-pub async fn is_empty_beside_primary(config: &Config) -> anyhow::Result<bool> {
+pub async fn is_empty_beside_primary(
+    config: &Config,
+    peers: impl FnOnce() -> anyhow::Result<peer::Client>,
+) -> anyhow::Result<bool> {
     let has_other_start = config.site.begins_as_standby
         || config.join
         || config.guard.is_some()
@@ -86,12 +91,20 @@ pub async fn is_empty_beside_primary(config: &Config) -> anyhow::Result<bool> {
     }
     let remote = Remote::new(&config.site)?;
     let statuses = remote.ask().await.statuses;
-    if statuses.is_empty() {
-        return Ok(remote.has_recent_heartbeat().await);
-    }
-    Ok(statuses
+    if statuses
         .iter()
-        .any(|(_, status)| status.role() != SiteRole::Standby && status.site != config.site.name))
+        .any(|(_, status)| status.role() != SiteRole::Standby && status.site != config.site.name)
+    {
+        return Ok(true);
+    }
+
+    // The other site may be down or wiped, but the members beside this one know the role too.
+    let reports = ask_members(&peers()?, &config.site.name, &initial_cluster(config)).await;
+    let is_beside_standby = reports
+        .iter()
+        .flatten()
+        .any(|report| report.status.role() == SiteRole::Standby);
+    Ok(is_beside_standby || (statuses.is_empty() && remote.has_recent_heartbeat().await))
 }
 
 /// Completes a change of the role, and returns the role.

@@ -78,6 +78,8 @@ pub(crate) struct Progress {
     pub differs: bool,
     /// The copy's revision and the primary's term when they were last compared before a base.
     pub compared_for_base: Option<(i64, u64)>,
+    /// How far the log was searched for this site's fence, and whether it is raised there. The next attempt continues.
+    pub fence_search: (u64, bool),
     pub problem: String,
     pub checks: Checks,
     pub failed_promotion: Option<Promote>,
@@ -234,20 +236,10 @@ impl Standby {
     pub(crate) fn members(&self) -> Vec<FirstMember> {
         let stored = self.following().members;
         if stored.is_empty() {
-            self.initial_cluster()
+            initial_cluster(&self.config)
         } else {
             stored
         }
-    }
-
-    pub(crate) fn initial_cluster(&self) -> Vec<FirstMember> {
-        let listed = self.config.initial_cluster.iter();
-        listed
-            .map(|(name, urls)| FirstMember {
-                name: name.clone(),
-                peer_urls: urls.iter().cloned().collect(),
-            })
-            .collect()
     }
 
     /// Like [`Standby::update_record`], for work that reports a failure of the disk like any other.
@@ -306,6 +298,16 @@ impl Standby {
             .last_contact
             .is_some_and(|time| time.elapsed() < limit)
     }
+}
+
+pub(crate) fn initial_cluster(config: &Config) -> Vec<FirstMember> {
+    let listed = config.initial_cluster.iter();
+    listed
+        .map(|(name, urls)| FirstMember {
+            name: name.clone(),
+            peer_urls: urls.iter().cloned().collect(),
+        })
+        .collect()
 }
 
 fn read_following(config: &Config) -> anyhow::Result<Following> {

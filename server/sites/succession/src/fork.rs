@@ -14,6 +14,8 @@ pub const SKIPPED_REVISIONS: i64 = 1_000_000_000;
 /// The new log begins this far after the fork. A fenced cluster still logs elections and logins, and indexes must not
 /// go back on its members. A simple token holds an index too, and a member waits for one that it has not reached.
 const SKIPPED_ENTRIES: u64 = 1_000_000_000;
+/// The log of a cluster has at most this many entries before it serves for the first time.
+const MAX_STARTUP_ENTRIES: u64 = 64;
 /// A cluster remembers this many of the forks that led to it.
 pub const MAX_FORKS: usize = 16;
 
@@ -126,7 +128,13 @@ fn is_outdated_backup(own: &SiteStatus, other: &SiteStatus) -> bool {
         &own.histories[..],
         [.., _, restored] if restored.revision == own.revision || restored.revision <= other.revision
     );
+    // A backup may be older than any ID. At its first start, it has more revisions than its log can have made.
+    let is_unnamed_restore = own.histories.is_empty()
+        && own.forks.is_empty()
+        && own.index <= MAX_STARTUP_ENTRIES
+        && own.revision.unsigned_abs() > own.index + 1;
     other.forks.iter().any(has_replaced)
+        || (is_unnamed_restore && !other.histories.is_empty() && other.revision >= own.revision)
         || (is_unused_or_behind && descends_from(history::ids(&other.histories)))
 }
 
@@ -310,6 +318,36 @@ mod tests {
             assert_eq!(yield_to(&original, &backup).is_some(), stays);
             assert!(yield_to(&backup, &successor).is_some());
             assert_eq!(yield_to(&successor, &backup), None);
+        }
+    }
+
+    #[test]
+    fn restore_without_an_id_yields_only_at_its_start_and_to_more_data() {
+        let mut other = SiteStatus {
+            cluster_id: "a".into(),
+            revision: 500,
+            ..SiteStatus::default()
+        };
+        history::name(&mut other.histories, 1);
+        for (index, revision, yields) in [
+            (3, 400, true),
+            (3, 600, false),
+            (100, 400, false),
+            (0, 1, false),
+            (9, 5, false),
+        ] {
+            let own = SiteStatus {
+                cluster_id: "b".into(),
+                index,
+                revision,
+                ..SiteStatus::default()
+            };
+            assert_eq!(
+                yield_to(&own, &other).is_some(),
+                yields,
+                "{index} {revision}"
+            );
+            assert_eq!(yield_to(&other, &own), None);
         }
     }
 

@@ -37,6 +37,8 @@ pub struct Heartbeat {
     pub revision: i64,
     /// The history of the cluster, after its ancestors.
     pub lineage: Vec<History>,
+    /// Whether the cluster has stopped its writes for a successor.
+    pub is_fenced: bool,
 }
 
 /// etcd's hash of the keys up to a revision. It depends on the compacted revision.

@@ -48,9 +48,7 @@ impl Attempt<'_> {
             let problem =
                 format!("the new cluster accepts no writes because of member {name}: {refusal}");
             ensure!(is_forced, problem);
-            let primary = self
-                .standby
-                .members_of_source(self.standby.remote.ask().await.statuses);
+            let primary = self.standby.ask_primary().await;
             ensure!(
                 !primary.iter().any(|(_, status)| status.has_leader),
                 problem
@@ -136,9 +134,7 @@ impl Attempt<'_> {
             .iter()
             .any(|(_, report)| report.status.delay_millis > 0)
         {
-            let primary = self
-                .standby
-                .members_of_source(self.standby.remote.ask().await.statuses);
+            let primary = self.standby.ask_primary().await;
             ensure!(
                 primary.is_empty() || primary.iter().any(|(_, status)| status.token == token),
                 VOID_TOKEN
