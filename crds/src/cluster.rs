@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use k8s_openapi::{
     api::{
         core::v1::{
-            Affinity, LocalObjectReference, PodSecurityContext, ResourceRequirements,
+            Affinity, EnvVar, LocalObjectReference, PodSecurityContext, ResourceRequirements,
             SecurityContext, Toleration, TopologySpreadConstraint,
         },
         networking::v1::NetworkPolicyPeer,
@@ -21,6 +21,7 @@ use crate::{
     auth::Auth,
     backup::{Backup, Bootstrap, SecretRef},
     duration,
+    extras::ExtraVolume,
     limits::{Audit, ClientLimits},
     migration::Migrate,
     replication::Replication,
@@ -418,7 +419,7 @@ fn with_valid_keys(mut map: schemars::Schema) -> schemars::Schema {
 
 /// The schema of a Kubernetes type without its long descriptions. With them, the CRD would come close to the 256 KiB
 /// that `kubectl apply` can store in an annotation.
-fn undescribed_schema<T: JsonSchema>(
+pub(crate) fn undescribed_schema<T: JsonSchema>(
     generator: &mut schemars::SchemaGenerator,
 ) -> schemars::Schema {
     fn remove_descriptions(schema: &mut Value) {
@@ -671,6 +672,14 @@ pub struct PodSettings {
     #[serde(default = "default_termination_grace_seconds")]
     #[schemars(range(min = 5, max = 600))]
     pub termination_grace_period_seconds: i64,
+    /// Additional environment variables of the members, as in a container. For the server's own settings use spec.etcd.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(schema_with = "crate::extras::env_schema")]
+    pub env: Vec<EnvVar>,
+    /// Additional volumes of the members. Each is mounted read-only at /extra/NAME.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16), extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
+    pub volumes: Vec<ExtraVolume>,
 }
 
 impl PodSettings {
@@ -703,6 +712,8 @@ impl Default for PodSettings {
             priority_class_name: None,
             service_account_name: None,
             termination_grace_period_seconds: default_termination_grace_seconds(),
+            env: Vec::new(),
+            volumes: Vec::new(),
         }
     }
 }
@@ -974,6 +985,9 @@ pub struct Repair {
     #[serde(default = "default_max_repairs_per_hour")]
     #[schemars(range(min = 1, max = 20))]
     pub max_per_hour: u32,
+    /// Whether the operator compacts the oldest history before it fills the quota. If unset, it does in the mode Auto.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub early_compaction: Option<bool>,
 }
 
 impl Default for Repair {
@@ -984,6 +998,7 @@ impl Default for Repair {
             unreachable_timeout: default_unreachable_timeout(),
             learner_timeout: default_learner_timeout(),
             max_per_hour: default_max_repairs_per_hour(),
+            early_compaction: None,
         }
     }
 }

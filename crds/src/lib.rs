@@ -14,6 +14,7 @@ pub mod auth;
 pub mod backup;
 pub mod cluster;
 pub mod duration;
+pub mod extras;
 pub mod limits;
 pub mod manifests;
 pub mod migration;

@@ -128,6 +128,12 @@ pub struct EtcdClusterStatus {
     /// How space was last reclaimed after a NOSPACE alarm.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reclaimed: Option<Reclaimed>,
+    /// Whether a new leader continues the remaining time of leases. It is set at creation, from operator 0.2.5 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lease_checkpoints: bool,
+    /// The history that the operator compacts if the database keeps growing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_compaction: Option<NextCompaction>,
     /// A change of the spec after which a member did not run. It is not rolled out to other members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub halted: Option<Halted>,
@@ -563,6 +569,16 @@ pub enum DefragCause {
     Rule,
     /// The annotation.
     Annotation,
+}
+
+/// A compaction that keeps the history from filling the quota.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq)]
+#[serde(rename_all = "camelCase")]
+pub struct NextCompaction {
+    /// It deletes the history before this revision.
+    pub revision: i64,
+    /// It is due when the database uses this many bytes. 0 means that it is due.
+    pub at_bytes: i64,
 }
 
 /// How space was reclaimed in full databases.

@@ -3,7 +3,7 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
-    cairn.dev/schema: "14"
+    cairn.dev/schema: "15"
   name: etcdclusters.cairn.dev
 spec:
   group: cairn.dev
@@ -2782,6 +2782,74 @@ spec:
                             type: string
                         type: object
                     type: object
+                  env:
+                    description: >-
+                      Additional environment variables of the members, as in a container. For the
+                      server's own settings use spec.etcd.
+                    items:
+                      properties:
+                        name:
+                          type: string
+                        value:
+                          type: string
+                        valueFrom:
+                          properties:
+                            configMapKeyRef:
+                              properties:
+                                key:
+                                  type: string
+                                name:
+                                  type: string
+                                optional:
+                                  type: boolean
+                              required:
+                              - key
+                              - name
+                              type: object
+                            fieldRef:
+                              properties:
+                                apiVersion:
+                                  type: string
+                                fieldPath:
+                                  type: string
+                              required:
+                              - fieldPath
+                              type: object
+                            resourceFieldRef:
+                              properties:
+                                containerName:
+                                  type: string
+                                divisor:
+                                  nullable: true
+                                  x-kubernetes-int-or-string: true
+                                resource:
+                                  type: string
+                              required:
+                              - resource
+                              type: object
+                            secretKeyRef:
+                              properties:
+                                key:
+                                  type: string
+                                name:
+                                  type: string
+                                optional:
+                                  type: boolean
+                              required:
+                              - key
+                              - name
+                              type: object
+                          type: object
+                      required:
+                      - name
+                      type: object
+                    maxItems: 64
+                    type: array
+                    x-kubernetes-validations:
+                    - message: "variables that begin with ETCD_ or CAIRN_ are flags of the server: use spec.etcd.extraArgs"
+                      rule: >-
+                        self.all(variable, !variable.name.startsWith('ETCD_') &&
+                        !variable.name.startsWith('CAIRN_'))
                   labels:
                     additionalProperties:
                       maxLength: 63
@@ -3112,6 +3180,104 @@ spec:
                       - whenUnsatisfiable
                       type: object
                     type: array
+                  volumes:
+                    description: Additional volumes of the members. Each is mounted read-only at /extra/NAME.
+                    items:
+                      description: Files that flags in spec.etcd.extraArgs can name.
+                      properties:
+                        configMap:
+                          description: A ConfigMap, as in a pod.
+                          properties:
+                            defaultMode:
+                              format: int32
+                              type: integer
+                            items:
+                              items:
+                                properties:
+                                  key:
+                                    type: string
+                                  mode:
+                                    format: int32
+                                    type: integer
+                                  path:
+                                    type: string
+                                required:
+                                - key
+                                - path
+                                type: object
+                              type: array
+                            name:
+                              type: string
+                            optional:
+                              type: boolean
+                          required:
+                          - name
+                          type: object
+                        csi:
+                          description: An inline volume of a CSI driver, as in a pod.
+                          properties:
+                            driver:
+                              type: string
+                            fsType:
+                              type: string
+                            nodePublishSecretRef:
+                              properties:
+                                name:
+                                  type: string
+                              required:
+                              - name
+                              type: object
+                            readOnly:
+                              type: boolean
+                            volumeAttributes:
+                              additionalProperties:
+                                type: string
+                              type: object
+                          required:
+                          - driver
+                          type: object
+                        name:
+                          description: The name of its folder below /extra.
+                          maxLength: 50
+                          pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
+                          type: string
+                        secret:
+                          description: A Secret, as in a pod.
+                          properties:
+                            defaultMode:
+                              format: int32
+                              type: integer
+                            items:
+                              items:
+                                properties:
+                                  key:
+                                    type: string
+                                  mode:
+                                    format: int32
+                                    type: integer
+                                  path:
+                                    type: string
+                                required:
+                                - key
+                                - path
+                                type: object
+                              type: array
+                            optional:
+                              type: boolean
+                            secretName:
+                              type: string
+                          type: object
+                      required:
+                      - name
+                      type: object
+                      x-kubernetes-validations:
+                      - message: set one of secret, configMap and csi
+                        rule: "[has(self.secret), has(self.configMap), has(self.csi)].exists_one(set, set)"
+                    maxItems: 16
+                    type: array
+                    x-kubernetes-list-map-keys:
+                    - name
+                    x-kubernetes-list-type: map
                 type: object
               repair:
                 default:
@@ -3132,6 +3298,12 @@ spec:
                     minLength: 2
                     pattern: ^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$
                     type: string
+                  earlyCompaction:
+                    description: >-
+                      Whether the operator compacts the oldest history before it fills the quota. If
+                      unset, it does in the mode Auto.
+                    nullable: true
+                    type: boolean
                   learnerTimeout:
                     default: 15m
                     description: >-
@@ -4318,6 +4490,11 @@ spec:
                 description: Name of the leader.
                 nullable: true
                 type: string
+              leaseCheckpoints:
+                description: >-
+                  Whether a new leader continues the remaining time of leases. It is set at
+                  creation, from operator 0.2.5 on.
+                type: boolean
               members:
                 description: The members, ordered by number.
                 items:
@@ -4490,6 +4667,22 @@ spec:
                     type: string
                 required:
                 - phase
+                type: object
+              nextCompaction:
+                description: The history that the operator compacts if the database keeps growing.
+                nullable: true
+                properties:
+                  atBytes:
+                    description: It is due when the database uses this many bytes. 0 means that it is due.
+                    format: int64
+                    type: integer
+                  revision:
+                    description: It deletes the history before this revision.
+                    format: int64
+                    type: integer
+                required:
+                - atBytes
+                - revision
                 type: object
               nextMember:
                 default: 0

@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 use crate::root;
 
 /// The documentation pages whose commands and cluster manifests are checked by the chart tests.
-pub const PAGES: [&str; 29] = [
+pub const PAGES: [&str; 30] = [
     "README.md",
     "SECURITY.md",
     "docs/reference/security.md",
@@ -27,6 +27,7 @@ pub const PAGES: [&str; 29] = [
     "docs/troubleshooting/status.md",
     "docs/kubernetes/annotations.md",
     "docs/kubernetes/kubectl.md",
+    "docs/kubernetes/gitops.md",
     "docs/kubernetes/migration.md",
     "docs/kubernetes/standby.md",
     "docs/troubleshooting/lost-site.md",

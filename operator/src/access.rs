@@ -513,7 +513,15 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         let executor = self.executor();
         let cluster = self.cluster()?;
         if let Some(target) = replaces {
-            let change = with_preconditions(&target, json!({ "data": data }));
+            let mut change = with_preconditions(&target, json!({ "data": data }));
+            if self
+                .access_state
+                .secrets
+                .get(&secret_name)
+                .is_some_and(|secret| secret.is_orphan)
+            {
+                change["metadata"]["ownerReferences"] = json!([user.owner_ref(&())]);
+            }
             let renewed =
                 executor.merge::<Secret>("renew the certificate", cluster, &secret_name, change);
             renewed.await?;
@@ -590,6 +598,7 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
                     version: "",
                     restart: None,
                     requests: None,
+                    lease_checkpoints: false,
                     settings: &cluster.settings,
                 };
                 let metadata = desired.metadata(name, &cluster.names.labels());

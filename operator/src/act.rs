@@ -77,6 +77,7 @@ impl<E: Etcd> Executor<'_, E> {
             version: &version,
             restart: observed.template.restart.as_deref(),
             requests: observed.status.requests.as_ref(),
+            lease_checkpoints: observed.status.lease_checkpoints,
             settings: &observed.settings,
         };
 

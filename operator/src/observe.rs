@@ -64,7 +64,8 @@ pub async fn observe<E: Etcd>(
         return Ok(None);
     };
 
-    let names = Names::of(&cluster);
+    let (objects, non_member_pods) = objects::list_objects(client, &cluster).await?;
+    let names = objects.names(&cluster);
     let restart: Option<String> = annotation(&cluster.metadata, names::RESTART)
         .map(|text| text.chars().take(MAX_RESTART_CHARS).collect());
     // `version` and `requests` are placeholders until the cluster's objects have been read.
@@ -74,10 +75,19 @@ pub async fn observe<E: Etcd>(
         version: "",
         restart: restart.as_deref(),
         requests: None,
+        lease_checkpoints: false,
         settings,
     };
     let mut observed = observe_cluster_object(&cluster, &desired, now, failure);
-    let non_member_pods = objects::read_objects(client, &desired, &mut observed).await?;
+    objects.record(&desired, &mut observed)?;
+    if objects.orphan(&names).is_some() {
+        // A deletion with --cascade=orphan may have begun since the first read. With an owner, the object would go too.
+        let current = read("read the EtcdCluster", api.get_opt(name)).await?;
+        observed.deleting |= current.is_none_or(|current| {
+            current.uid() != cluster.uid() || current.metadata.deletion_timestamp.is_some()
+        });
+    }
+    drop(objects);
 
     // Complete `desired`: the TLS mode, the version and the resource requests depend on the objects that were just
     // read.
@@ -87,6 +97,7 @@ pub async fn observe<E: Etcd>(
     desired.names = &names_with_tls_mode;
     desired.version = &version;
     desired.requests = requests.as_ref();
+    desired.lease_checkpoints = observed.status.lease_checkpoints;
     observed.template = desired.template_id();
 
     certificates::read_external_certificates(client, &mut observed).await?;

@@ -30,6 +30,7 @@ fn cluster_names() -> Names {
         namespace: "prod".into(),
         cluster: "db".into(),
         uid: "u".into(),
+        label_uid: "u".into(),
         identity: "u".into(),
         uses_tls: true,
         accepts_tls_and_plaintext: false,

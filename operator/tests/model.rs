@@ -36,6 +36,7 @@ mod fencing;
 mod foreign_objects;
 mod hibernation;
 mod leadership;
+mod neighbours;
 mod operator_process;
 mod overlapping_failures;
 mod real;

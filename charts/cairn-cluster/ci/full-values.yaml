@@ -36,6 +36,12 @@ spec:
       onScaleDown: Retain
       onReplace: 72h
   pod:
+    env:
+      - {name: TZ, value: UTC}
+    volumes:
+      - {name: keys, secret: {secretName: keys}}
+      - {name: lists, configMap: {name: lists}}
+      - {name: vault, csi: {driver: secrets-store.csi.k8s.io}}
     labels:
       team: shop
     annotations:
@@ -104,6 +110,7 @@ spec:
     unreachableTimeout: 30m
     learnerTimeout: 1h
     maxPerHour: 1
+    earlyCompaction: false
   update:
     paused: true
     onlyInWindows: true

@@ -1,16 +1,16 @@
 {{/* What the operator does to a cluster's objects, and no more: no exec, no rights to hand on. A test compares. */}}
 {{- define "cairn-operator.rights" }}
-  # patch is for the finalizer of spec.backup.beforeDeletion.
+  # patch is for the finalizer of spec.backup.beforeDeletion, and the list of completed restores.
   - apiGroups: [cairn.dev]
     resources: [etcdclusters]
     verbs: [get, list, watch, patch]
-  # Scheduled bases are shown as objects.
+  # Scheduled bases are shown as objects. patch marks a request, so that no copy of it runs.
   - apiGroups: [cairn.dev]
     resources: [etcdbackups]
-    verbs: [get, list, watch, create, delete]
+    verbs: [get, list, watch, create, patch, delete]
   - apiGroups: [cairn.dev]
     resources: [etcdrestores]
-    verbs: [list, watch]
+    verbs: [list, watch, patch]
   # patch is for their finalizer.
   - apiGroups: [cairn.dev]
     resources: [etcdusers, etcdroles]

@@ -967,7 +967,8 @@ fn collect_schema_fields(schema: &Value, path: &str, found: &mut BTreeSet<String
     let properties = schema["properties"].as_object().into_iter().flatten();
     for (name, schema) in properties {
         let path = format!("{path}/{name}");
-        if !OPAQUE_TYPES.contains(&name.as_str()) {
+        let is_extra = path == "/pod/env" || path.starts_with("/pod/volumes/");
+        if !OPAQUE_TYPES.contains(&name.as_str()) && !is_extra {
             collect_schema_fields(schema, &path, found);
         }
         found.insert(path);

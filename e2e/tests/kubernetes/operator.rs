@@ -6,6 +6,7 @@
 //! as they are written there (`Fixture::run_doc_command`).
 
 mod backups;
+mod gitops;
 mod load;
 mod migration;
 mod nodes;

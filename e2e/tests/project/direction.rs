@@ -63,7 +63,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("console", Io, "client inspect proto succession"),
     ("mcp", Io, "client inspect metrics oidc proto"),
     ("peer", Io, "address connector failpoint proto state tls"),
-    ("plugin", Io, "address crds mtls planner proto tls"),
+    ("plugin", Io, "address contract crds mtls planner proto tls"),
     ("process", Io, "logging"),
     ("sim", Io, "checker consensus mvcc proto state succession wal watch"),
     ("datadir", Io, "bolt config consensus contract engine failpoint mvcc peer process snapshot state wal"),

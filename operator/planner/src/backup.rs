@@ -78,6 +78,12 @@ pub enum Step {
     CreateRequest(String, Option<String>),
     /// Delete the EtcdBackup of a scheduled base.
     DeleteRequest(String, ObjectVersion),
+    /// Annotate the EtcdBackup with this name with its own UID.
+    MarkBackup(String, ObjectVersion),
+    /// The same for an EtcdRestore.
+    MarkRestore(String, ObjectVersion),
+    /// Annotate the cluster with this list of completed restores.
+    ListRestores(String),
     /// Write the status of an EtcdBackup.
     ReportBackup(Box<EtcdBackup>),
     /// Write the status of an EtcdRestore.
@@ -108,6 +114,9 @@ impl Step {
             Self::DeleteTask(..) => "DeleteTask",
             Self::CreateRequest(..) => "CreateEtcdBackup",
             Self::DeleteRequest(..) => "DeleteEtcdBackup",
+            Self::MarkBackup(..) => "MarkEtcdBackup",
+            Self::MarkRestore(..) => "MarkEtcdRestore",
+            Self::ListRestores(_) => "ListRestores",
             Self::ReportBackup(_) => "ReportBackup",
             Self::ReportRestore(_) => "ReportRestore",
             Self::BeginRestore(..) => "BeginRestore",

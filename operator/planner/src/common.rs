@@ -3,6 +3,8 @@
 //! An object gets them whenever it is created or applied, because admission policies may require them. After a change
 //! of the spec, each object is patched. An annotation lists the keys that came from the spec, and only those are
 //! removed when the spec drops them. Pods get them from their templates.
+//!
+//! PVCs and Secrets also get the annotations that keep Argo CD from deleting them.
 
 use std::collections::BTreeMap;
 
@@ -20,9 +22,19 @@ use k8s_openapi::{
 use kube::core::ApiResource;
 use serde_json::{Value, json};
 
-use crate::names::{COMMON_KEYS_ANNOTATION, COMPONENT, Names};
+use crate::names::{COMMON_KEYS_ANNOTATION, COMPONENT, NAMESPACE_ANNOTATION, Names};
 
 type LabelsOrAnnotations = BTreeMap<String, String>;
+
+/// With tracking by label, Argo CD takes an object that has the label `app.kubernetes.io/instance` and no owner for one
+/// that was removed from Git.
+const ARGO_OPTIONS: [(&str, &[&str]); 2] = [
+    (
+        "argocd.argoproj.io/sync-options",
+        &["Prune=false", "Delete=false"],
+    ),
+    ("argocd.argoproj.io/compare-options", &["IgnoreExtraneous"]),
+];
 
 /// The kinds of objects that are patched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,10 +95,13 @@ pub struct Relabel {
 }
 
 /// The common labels and annotations of one object.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Common {
     pub(crate) labels: LabelsOrAnnotations,
     pub(crate) annotations: LabelsOrAnnotations,
+    is_protected: bool,
+    /// For a PVC: the namespace to record, unless it has one.
+    namespace: Option<String>,
 }
 
 impl Common {
@@ -104,12 +119,45 @@ impl Common {
         Self {
             labels: without_reserved(&spec.common_labels),
             annotations: without_reserved(&spec.common_annotations),
+            ..Self::default()
         }
+    }
+
+    /// Like [`Self::of`], with the operator's annotations for this kind of object.
+    pub fn of_kind(spec: &EtcdClusterSpec, names: &Names, kind: &str) -> Self {
+        Self {
+            is_protected: is_protected(kind),
+            namespace: (kind == PersistentVolumeClaim::KIND).then(|| names.namespace.clone()),
+            ..Self::of(spec, names)
+        }
+    }
+
+    /// The operator's annotations for an object that would otherwise have `others`. A user's options are kept.
+    fn own_annotations(&self, others: &LabelsOrAnnotations) -> LabelsOrAnnotations {
+        let options = ARGO_OPTIONS
+            .iter()
+            .filter(|_| self.is_protected)
+            .map(|(key, needed)| {
+                let mut options: Vec<&str> = others
+                    .get(*key)
+                    .into_iter()
+                    .flat_map(|list| list.split(','))
+                    .collect();
+                options.retain(|option| !needed.contains(&option.trim()));
+                ((*key).to_owned(), [&options, *needed].concat().join(","))
+            });
+        let namespace = self
+            .namespace
+            .clone()
+            .filter(|_| !others.contains_key(NAMESPACE_ANNOTATION));
+        options
+            .chain(namespace.map(|name| (NAMESPACE_ANNOTATION.to_owned(), name)))
+            .collect()
     }
 
     /// Like [`Self::of`], for one existing object. The client Service omits keys that `spec.services.client` sets.
     pub fn of_object(spec: &EtcdClusterSpec, names: &Names, kind: Kind, name: &str) -> Self {
-        let mut common = Self::of(spec, names);
+        let mut common = Self::of_kind(spec, names, kind.name());
         if kind == Kind::Service && name == names.client_service() {
             let client = &spec.services.client;
             common
@@ -133,6 +181,12 @@ impl Common {
 
     /// Adds the labels and annotations to an object that is about to be written. Its existing keys keep their values.
     pub fn add_to(self, metadata: &mut ObjectMeta) {
+        if self.is_protected {
+            metadata
+                .annotations
+                .get_or_insert_default()
+                .extend(self.own_annotations(&self.annotations));
+        }
         let Some(keys) = self.key_list_annotation() else {
             return;
         };
@@ -163,6 +217,11 @@ impl Common {
             self.key_list_annotation()
                 .map(|keys| (COMMON_KEYS_ANNOTATION.to_owned(), keys)),
         );
+        let mut others = metadata.annotations.clone().unwrap_or_default();
+        others.retain(|key, _| !old_annotation_keys.contains(key));
+        others.extend(annotations.clone());
+        annotations.extend(self.own_annotations(&others));
+
         let labels = diff(metadata.labels.as_ref(), &self.labels, old_label_keys);
         let annotations = diff(
             metadata.annotations.as_ref(),
@@ -176,12 +235,19 @@ impl Common {
     }
 }
 
-/// Whether an object may need a patch. Most clusters have no common labels, so this check avoids any allocation.
-pub fn is_affected(spec: &EtcdClusterSpec, metadata: &ObjectMeta) -> bool {
+fn is_protected(kind: &str) -> bool {
+    [PersistentVolumeClaim::KIND, Secret::KIND].contains(&kind)
+}
+
+/// Whether an object may need a patch. Most clusters have no common labels, so this check avoids most allocations.
+pub fn is_affected(spec: &EtcdClusterSpec, kind: Kind, metadata: &ObjectMeta) -> bool {
     let annotations = metadata.annotations.as_ref();
     let has_key_list =
         annotations.is_some_and(|annotations| annotations.contains_key(COMMON_KEYS_ANNOTATION));
-    !spec.common_labels.is_empty() || !spec.common_annotations.is_empty() || has_key_list
+    !spec.common_labels.is_empty()
+        || !spec.common_annotations.is_empty()
+        || has_key_list
+        || is_protected(kind.name())
 }
 
 /// The entries of a merge patch: the desired values that `actual` lacks, and `None` for each of `old_keys` to remove.
@@ -210,7 +276,7 @@ mod tests {
                 .iter()
                 .map(|(key, value)| (key.to_string(), value.to_string()))
                 .collect(),
-            annotations: LabelsOrAnnotations::new(),
+            ..Common::default()
         }
     }
 

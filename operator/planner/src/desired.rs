@@ -57,6 +57,8 @@ const CORRUPTION_CHECK_FLAGS: [(&str, &str); 2] = [
     ("feature-gates", "CompactHashCheck=true"),
     ("corrupt-check-time", "4h"),
 ];
+/// Without checkpoints, each election gives all leases their whole TTL again, so long ones may never expire.
+const GATES_WITH_CHECKPOINTS: &str = "CompactHashCheck=true,LeaseCheckpoint=true";
 /// The server's flag for the maximum database size, in bytes.
 pub(crate) const QUOTA_FLAG: &str = "--quota-backend-bytes";
 /// Default resource requests for the members of a new cluster. A kubelet evicts pods without requests first. A member
@@ -88,6 +90,8 @@ pub struct Desired<'a> {
     pub restart: Option<&'a str>,
     /// The resource requests of the server's container that are recorded in the status.
     pub requests: Option<&'a Requests>,
+    /// `status.leaseCheckpoints`.
+    pub lease_checkpoints: bool,
     /// The operator's settings.
     pub settings: &'a Settings,
 }
@@ -112,6 +116,20 @@ pub fn resource_requests(
     };
     let pod = set.spec.as_ref()?.template.spec.as_ref()?;
     pod.containers.first()?.resources.as_ref()?.requests.clone()
+}
+
+/// Whether members checkpoint leases: in a new cluster, and otherwise as before. See [`resource_requests`].
+pub fn has_lease_checkpoints(status: &EtcdClusterStatus, stateful_sets: &[&StatefulSet]) -> bool {
+    if status.version.is_some() {
+        return status.lease_checkpoints;
+    }
+    let pods = stateful_sets
+        .iter()
+        .filter_map(|set| set.spec.as_ref()?.template.spec.as_ref());
+    let mut flags = pods
+        .flat_map(|pod| &pod.containers)
+        .flat_map(|container| container.args.iter().flatten());
+    stateful_sets.is_empty() || flags.any(|flag| flag.ends_with(GATES_WITH_CHECKPOINTS))
 }
 
 /// Identifies the template of a pod. It is stored in annotations of the pod and of its StatefulSet's template.
@@ -387,7 +405,7 @@ impl Desired<'_> {
             metadata["ownerReferences"] = json!([]);
         }
         // The data belongs to an earlier EtcdCluster object, whose UID the members keep as their cluster's identity.
-        if self.names.identity != self.names.uid {
+        if self.names.is_adopted() {
             metadata["annotations"][IDENTITY_ANNOTATION] = json!(self.names.identity);
         }
         if storage.wal.is_some() {
@@ -541,6 +559,12 @@ impl Desired<'_> {
             volumes.extend(self.access_volume());
             volumes.extend(self.secret_volumes());
             volumes.extend(site.volumes);
+            volumes.extend(self.spec.pod.volumes.iter().map(|volume| {
+                merge_fields(
+                    to_json(volume),
+                    json!({ "name": format!("extra-{}", volume.name) }),
+                )
+            }));
         }
         if let Some(account) = site.spec.get("serviceAccountName") {
             spec["serviceAccountName"] = account.clone();
@@ -637,9 +661,14 @@ impl Desired<'_> {
         let site = self.site_parts();
         if let Some(env) = container["env"].as_array_mut() {
             env.extend(site.env);
+            env.extend(self.spec.pod.env.iter().map(to_json));
         }
         if let Some(mounts) = container["volumeMounts"].as_array_mut() {
             mounts.extend(site.mounts);
+            mounts.extend(self.spec.pod.volumes.iter().map(|volume| {
+                let name = &volume.name;
+                json!({ "name": format!("extra-{name}"), "mountPath": format!("/extra/{name}"), "readOnly": true })
+            }));
             mounts.extend(self.access_mount());
             mounts.extend(self.secret_volumes().map(|volume| {
                 let name = volume["name"].as_str().unwrap_or_default();
@@ -739,8 +768,14 @@ impl Desired<'_> {
             .iter()
             .map(|arg| (arg.name.as_str(), arg.value.as_str()));
         let is_overridden = |flag: &str| etcd.extra_args.iter().any(|arg| arg.name == flag);
+        let has_checkpoints =
+            self.lease_checkpoints && !is_overridden("experimental-enable-lease-checkpoint");
         let corruption_check_flags = CORRUPTION_CHECK_FLAGS
             .into_iter()
+            .map(|(flag, value)| match flag {
+                "feature-gates" if has_checkpoints => (flag, GATES_WITH_CHECKPOINTS),
+                _ => (flag, value),
+            })
             .filter(|(flag, _)| !is_overridden(flag));
         arguments.extend(
             corruption_check_flags
@@ -873,6 +908,7 @@ mod tests {
             namespace: "prod".into(),
             cluster: "db".into(),
             uid: "uid-1".into(),
+            label_uid: "uid-1".into(),
             identity: "uid-1".into(),
             uses_tls: false,
             accepts_tls_and_plaintext: false,
@@ -903,6 +939,7 @@ mod tests {
             version: "0.1.0",
             restart: None,
             requests: None,
+            lease_checkpoints: false,
             settings: &settings(),
         })
     }

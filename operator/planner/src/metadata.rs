@@ -29,7 +29,14 @@ pub fn is_labelled(metadata: &ObjectMeta, names: &Names) -> bool {
         .labels
         .as_ref()
         .and_then(|labels| labels.get(names::CLUSTER_UID))
-        == Some(&names.uid)
+        == Some(&names.label_uid)
+}
+
+/// Whether an object is one of an adopted cluster, and has no owner yet.
+pub fn is_adopted_orphan(metadata: &ObjectMeta, names: &Names) -> bool {
+    names.label_uid != names.uid
+        && is_labelled(metadata, names)
+        && metadata.owner_references.as_ref().is_none_or(Vec::is_empty)
 }
 
 /// The value of an annotation.

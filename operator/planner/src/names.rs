@@ -69,8 +69,14 @@ pub const RETIRED: &str = "cairn.dev/retired";
 /// Annotation of a retired PVC: the type of the operation that removed its member.
 pub const RETIRED_BY: &str = "cairn.dev/retired-by";
 
-/// Annotation of an EtcdCluster: UID of an earlier cluster with the same name, whose PVCs it adopts.
+/// Annotation of an EtcdCluster: UID of an earlier cluster with the same name, whose PVCs and other objects it adopts.
 pub const ADOPT: &str = "cairn.dev/adopt";
+/// Annotation of a member's PVC: the namespace in the peer URLs of its data.
+pub const NAMESPACE_ANNOTATION: &str = "cairn.dev/namespace";
+/// Annotation of an EtcdBackup or EtcdRestore: its UID. On a copy, that of the original.
+pub const REQUEST_UID: &str = "cairn.dev/request-uid";
+/// Annotation of an EtcdCluster: comma-separated hashes of its completed EtcdRestores.
+pub const COMPLETED_RESTORES: &str = "cairn.dev/completed-restores";
 /// Annotation of an adopted PVC: the cluster UID that is recorded in its data.
 pub const IDENTITY_ANNOTATION: &str = "cairn.dev/identity";
 
@@ -154,6 +160,8 @@ pub struct Names {
     pub cluster: String,
     /// The UID of the EtcdCluster.
     pub uid: String,
+    /// The UID in the labels and selectors. Adopted objects keep theirs, because a StatefulSet cannot change it.
+    pub label_uid: String,
     /// The cluster UID that is recorded in the members' data. It differs from `uid` if the PVCs were adopted.
     pub identity: String,
     /// Whether members are called with TLS. This decides the scheme of their URLs.
@@ -166,14 +174,28 @@ impl Names {
     /// The names of an existing cluster, which always has a namespace and a UID. The TLS mode is set later, during the
     /// observation.
     pub fn of(cluster: &EtcdCluster) -> Self {
+        let selector = cluster.status.iter().flat_map(|status| &status.selector);
+        let selected = selector
+            .flat_map(|selector| selector.split(','))
+            .find_map(|term| term.strip_prefix(CLUSTER_UID)?.strip_prefix('='));
+        let label_uid = selected
+            .map(str::to_owned)
+            .or(cluster.uid())
+            .unwrap_or_default();
         Self {
             namespace: cluster.namespace().unwrap_or_default(),
             cluster: cluster.name_any(),
             uid: cluster.uid().unwrap_or_default(),
-            identity: cluster.uid().unwrap_or_default(),
+            identity: label_uid.clone(),
+            label_uid,
             uses_tls: false,
             accepts_tls_and_plaintext: false,
         }
+    }
+
+    /// Whether the data is that of an earlier EtcdCluster with this name.
+    pub fn is_adopted(&self) -> bool {
+        self.identity != self.uid
     }
 
     /// The desired TLS mode of the members' ports.
@@ -400,7 +422,7 @@ impl Names {
     /// Selects the members' pods.
     pub fn pod_selector(&self) -> BTreeMap<String, String> {
         BTreeMap::from([
-            (CLUSTER_UID.to_owned(), self.uid.clone()),
+            (CLUSTER_UID.to_owned(), self.label_uid.clone()),
             (COMPONENT.to_owned(), MEMBER_COMPONENT.to_owned()),
         ])
     }
@@ -412,7 +434,7 @@ impl Names {
             ("app.kubernetes.io/instance", &self.cluster),
             ("app.kubernetes.io/managed-by", "cairn-operator"),
             (CLUSTER, &self.cluster),
-            (CLUSTER_UID, &self.uid),
+            (CLUSTER_UID, &self.label_uid),
         ];
         labels
             .map(|(key, value)| (key.to_owned(), value.to_owned()))
@@ -521,6 +543,7 @@ mod tests {
             namespace: "prod".into(),
             cluster: "db".into(),
             uid: "u".into(),
+            label_uid: "u".into(),
             identity: "u".into(),
             uses_tls: false,
             accepts_tls_and_plaintext: false,

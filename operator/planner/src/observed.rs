@@ -23,7 +23,7 @@ use crate::{
     common::{Common, Kind, Relabel},
     desired::TemplateId,
     etcd::{Alarm, Hash, Member},
-    metadata::{ObjectVersion, annotation, is_labelled},
+    metadata::{ObjectVersion, annotation, is_adopted_orphan, is_labelled},
     migration::ObservedMigration,
     names::{self, Names},
     pki::Pki,
@@ -97,7 +97,8 @@ pub struct Observed {
     pub hashes: BTreeMap<i64, Hash>,
     /// Whether members are still computing those hashes.
     pub is_hashing: bool,
-    /// Whether the history has been compacted to the revision in `status.reclaimed`; `None` if that is unknown.
+    /// Whether the history has been compacted to the revision in `status.reclaimed`, or without an alarm to that in
+    /// `status.nextCompaction`; `None` if that is unknown.
     pub compacted: Option<bool>,
     /// The cluster's certificates.
     pub pki: Pki,
@@ -187,9 +188,20 @@ impl Observed {
     pub(crate) fn has_quorum(&self) -> bool {
         self.member_list.is_some()
     }
-    /// Whether a member should be stopped: it is fenced, or the cluster is hibernated.
+    /// Whether a member should be stopped: it is fenced, or the cluster is hibernated or from another namespace.
     pub fn should_stop(&self, number: i64) -> bool {
-        self.spec.hibernated || self.fenced.contains(&number)
+        self.should_hibernate()
+            || self.fenced.contains(&number)
+            || self.original_namespace().is_some()
+    }
+
+    /// Hibernation waits until no data would end with a pod.
+    pub(crate) fn should_hibernate(&self) -> bool {
+        self.spec.hibernated
+            && !self
+                .members
+                .values()
+                .any(ObservedMember::holds_deleted_volume)
     }
 
     /// The server versions that members run now or will run next: those of their pods and of their StatefulSets.
@@ -243,7 +255,8 @@ impl Observed {
     /// Whether this cluster owns an object. If not, records the object as foreign.
     pub fn is_owned(&mut self, kind: &'static str, metadata: &ObjectMeta) -> bool {
         let owners = metadata.owner_references.as_deref().unwrap_or_default();
-        let is_owned = owners.iter().any(|owner| owner.uid == self.names.uid);
+        let is_owned = owners.iter().any(|owner| owner.uid == self.names.uid)
+            || is_adopted_orphan(metadata, &self.names);
         if !is_owned {
             self.record_foreign(kind, metadata);
         }
@@ -322,7 +335,7 @@ pub struct ObservedNode {
     pub ready: bool,
     /// The last transition time of that condition.
     pub since: Option<Timestamp>,
-    /// Whether it is cordoned, which usually precedes a drain.
+    /// Whether it is cordoned or has the taint of an autoscaler, which usually precedes a drain.
     pub cordoned: bool,
     /// Its zone.
     pub zone: Option<String>,

@@ -19,7 +19,9 @@ mod backup_status;
 mod bootstrap;
 mod certificates;
 mod cluster_id;
+mod compaction;
 mod conflicts;
+mod copies;
 mod create;
 mod deferred;
 mod defrag;
@@ -30,6 +32,7 @@ mod leadership;
 mod leave;
 mod member_objects;
 mod migration;
+mod moved;
 mod operation;
 mod origin;
 mod outdated_clients;
@@ -168,6 +171,8 @@ pub const RULES: &[Rule] = &[
     // renewed, because they would expire.
     Rule::new("SuspendReconciliation", ReadOnly(suspend_reconciliation)),
     Rule::new("ResolveNameConflicts", ReadOnly(resolve_name_conflicts)),
+    // Copies of members may answer for the original cluster, which no later rule may change.
+    Rule::new("StopMovedMembers", ReadOnly(moved::stop_moved_members)),
     // This comes before every rule that can wait for a long time, because certificates expire whatever else is wrong.
     Rule::new("MaintainCertificates", ReadOnly(maintain_certificates)),
     // While a restore stops the old members and starts the new one, there are two etcd clusters. No later rule may see
@@ -214,6 +219,8 @@ pub const RULES: &[Rule] = &[
         continues_after_stall: true,
         ..Rule::new("ClearAlarms", WithStatus(clear_alarms))
     },
+    // Clients keep writing during long operations.
+    Rule::new("CompactEarly", WithStatus(compaction::compact_early)),
     // Leadership is transferred away from a cordoned node before the pod is evicted.
     Rule::new("MoveLeadership", WithStatus(move_leadership)),
     // An operation may be waiting for a node, because existing pods have an anti-affinity that the spec no longer has.
@@ -286,6 +293,16 @@ pub fn plan(observed: &Observed) -> Plan {
             .or_else(|| unknown_name_in_annotation(&facts))
             .or_else(|| snapshot_does_not_fit(&facts));
     }
+    // The remedy for another problem may be a restart, so this one comes first.
+    if let Some(danger) = storage::terminating_volumes(&facts) {
+        let other = verdict
+            .stalled
+            .map(|other| format!(". Also, {}", other.message));
+        verdict.stalled = Some(ConditionReason::new(
+            danger.reason,
+            danger.message + &other.unwrap_or_default(),
+        ));
+    }
 
     if let Some(operation) = &mut status.operation {
         // Set the name in each pass, because an earlier operator may have begun the operation without it.
@@ -354,7 +371,10 @@ impl Verdict {
 /// Stores in the status the facts that later reconciliations may no longer be able to observe.
 fn record_known_state(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
     let observed = facts.observed;
-    status.version = Some(target_version(facts));
+    // Members that are adopted later keep their version and their resource requests.
+    if status.version.is_some() || is_tls_mode_known(facts) {
+        status.version = Some(target_version(facts));
+    }
     status.cluster_id.clone_from(&facts.cluster_id);
     if status.tls.is_some() || is_tls_mode_known(facts) {
         status.tls = Some(tls_status(facts));

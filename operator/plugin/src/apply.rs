@@ -10,7 +10,7 @@ use kube::{
     api::{ListParams, Patch, PatchParams, PostParams},
     core::NamespaceResourceScope,
 };
-use planner::names::{CLUSTER_UID, COMPONENT, MEMBER_COMPONENT};
+use planner::names::{CLUSTER_UID, COMPONENT, MEMBER_COMPONENT, Names};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -102,7 +102,7 @@ async fn poll_cluster(session: &Session, name: &str, goal: &Goal) -> kube::Resul
     let cluster: EtcdCluster = session.api().get(name).await?;
     let mut pods = Vec::new();
     if goal.needs_pods() {
-        let uid = cluster.uid().unwrap_or_default();
+        let uid = Names::of(&cluster).label_uid;
         let selector = format!("{CLUSTER_UID}={uid},{COMPONENT}={MEMBER_COMPONENT}");
         let params = ListParams::default().labels(&selector);
         pods = session.api::<Pod>().list(&params).await?.items;

@@ -86,6 +86,8 @@ pub enum Command {
         #[command(flatten)]
         wait: WaitFlags,
     },
+    /// Upgrade clusters one after the other, and stop at the first that halts.
+    Upgrade(UpgradeArgs),
     /// Replace members with new members on new PVCs, one by one.
     Replace {
         #[command(flatten)]
@@ -201,6 +203,30 @@ pub enum DryRun {
     Client,
     /// Also let the API server validate the request. This is what --dry-run alone does.
     Server,
+}
+
+#[derive(Args)]
+#[command(group = ArgGroup::new("clusters").required(true))]
+pub struct UpgradeArgs {
+    /// The version of Cairn.
+    #[arg(long, value_name = "VERSION")]
+    pub to: String,
+    /// Upgrade the clusters with these labels.
+    #[arg(short = 'l', long, group = "clusters", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub selector: Option<String>,
+    /// Upgrade all clusters.
+    #[arg(long, group = "clusters")]
+    pub all: bool,
+    /// Look in all namespaces.
+    #[arg(short = 'A', long)]
+    pub all_namespaces: bool,
+    /// Maximum time for each cluster. Its upgrade continues after it, and no further one begins.
+    #[arg(long, default_value = "1h", value_parser = crate::text::parse_duration)]
+    pub timeout: Duration,
+    /// Show what would be done, and change nothing.
+    #[arg(long, value_enum, value_name = "MODE", num_args = 0..=1, require_equals = true,
+          default_value = "none", default_missing_value = "server")]
+    pub dry_run: DryRun,
 }
 
 #[derive(Args)]

@@ -20,6 +20,7 @@ use crate::{
     session::{Session, api_error},
     site, status,
     terminal::{confirm, print, print_note},
+    upgrade,
 };
 
 pub async fn run(cli: Cli) -> Result<ExitCode> {
@@ -47,6 +48,7 @@ pub async fn run(cli: Cli) -> Result<ExitCode> {
         Command::Restore(args) => restore(&pending_session.await?, &args).await,
         Command::Migrate(args) => migrate::migrate(&pending_session.await?, &args).await,
         Command::Cutover(args) => migrate::cut_over(&pending_session.await?, &args, now).await,
+        Command::Upgrade(args) => upgrade::run(pending_session.await?, &args).await,
         Command::Demote(args) => site::demote(&pending_session.await?, &args).await,
         Command::Promote(args) => site::promote(&pending_session.await?, &args).await,
         Command::Rejoin { target, wait } => {

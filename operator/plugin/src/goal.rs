@@ -6,12 +6,12 @@ use crds::{
     replication::SiteRole,
     status::{
         MemberPhase, OperationType, Phase,
-        condition::{AVAILABLE, READY, RECONCILING, STALLED},
+        condition::{AVAILABLE, MEMBERS_UPDATED, READY, RECONCILING, STALLED},
     },
 };
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use planner::names::RESTART;
+use planner::names::{RESTART, VERSION};
 
 use crate::cluster::ClusterExt;
 
@@ -21,6 +21,8 @@ use crate::cluster::ClusterExt;
 pub enum Goal {
     /// All pods were created with this value of the restart annotation.
     Restarted(String),
+    /// All pods have this version, or the update does not continue without a user.
+    Upgraded(String),
     /// The run for this value of the defragment annotation has ended.
     Defragmented(String),
     /// These members are gone, and the cluster is complete again.
@@ -55,7 +57,7 @@ impl Goal {
     pub fn needs_pods(&self) -> bool {
         matches!(
             self,
-            Self::Restarted(_) | Self::Stopped(_) | Self::Hibernated
+            Self::Restarted(_) | Self::Upgraded(_) | Self::Stopped(_) | Self::Hibernated
         )
     }
 
@@ -86,6 +88,14 @@ impl Goal {
             Self::Restarted(request) => {
                 let is_restarted = |pod: &Pod| pod.annotations().get(RESTART) == Some(request);
                 is_ready && !pods.is_empty() && pods.iter().all(is_restarted)
+            }
+            Self::Upgraded(version) => {
+                let is_upgraded = |pod: &Pod| pod.annotations().get(VERSION) == Some(version);
+                let is_done = [READY, MEMBERS_UPDATED]
+                    .iter()
+                    .all(|name| cluster.true_condition(name).is_some());
+                (is_done && !pods.is_empty() && pods.iter().all(is_upgraded))
+                    || self.failure_message(cluster).is_some()
             }
             // The operator has accepted this value of the annotation, and no run is in progress any more.
             Self::Defragmented(request) => status.defrag.as_ref().is_some_and(|defrag| {
@@ -155,6 +165,19 @@ impl Goal {
                 let defrag = cluster.status.as_ref()?.defrag.as_ref()?;
                 defrag.history.first()?.message.clone()
             }
+            Self::Upgraded(_) => {
+                let update = cluster.status.as_ref()?.condition(MEMBERS_UPDATED);
+                let paused = update.filter(|update| {
+                    ["CanaryPaused", "UpdatePaused"].contains(&update.reason.as_str())
+                });
+                // A halted member stays reported for a moment after the spec has gone back.
+                let stalled = cluster
+                    .true_condition(STALLED)
+                    .filter(|stalled| stalled.reason != "PodNotRunning");
+                stalled
+                    .or(paused)
+                    .map(|halt| format!("{}: {}", halt.reason, halt.message))
+            }
             Self::Site(_) => crate::site::refusal(cluster),
             Self::Following if is_completed() => Some("the cut-over is completed".to_owned()),
             Self::CutOver(_) if !is_completed() => {
@@ -179,6 +202,7 @@ mod tests {
             Goal::Replaced(strings(&["db-1"])),
             Goal::Stopped(strings(&["db-1"])),
             Goal::Hibernated,
+            Goal::Upgraded("0.2.9".to_owned()),
         ] {
             let progress = goal.progress(&cluster(), &old_pods);
             assert_eq!(progress, Progress::Running(String::new()), "{goal:?}");

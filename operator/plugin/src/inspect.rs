@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::{ResourceExt, api::ListParams};
 use planner::{
     desired::DATA_MOUNT_PATH,
-    names::{ARCHIVER_COMPONENT, CLUSTER_UID, COMPONENT},
+    names::{ARCHIVER_COMPONENT, CLUSTER_UID, COMPONENT, Names},
 };
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
@@ -82,7 +82,7 @@ pub async fn run(session: &Session, command: &str, args: &InspectArgs) -> Result
 }
 
 async fn find_archiver(session: &Session, cluster: &EtcdCluster) -> Result<Option<Place>> {
-    let uid = cluster.uid().unwrap_or_default();
+    let uid = Names::of(cluster).label_uid;
     let selector = ListParams::default()
         .labels(&format!(
             "{CLUSTER_UID}={uid},{COMPONENT}={ARCHIVER_COMPONENT}"

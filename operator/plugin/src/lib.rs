@@ -39,6 +39,7 @@ mod status;
 mod terminal;
 pub mod text;
 mod tunnel;
+mod upgrade;
 
 use std::{env, ffi::OsString, iter, path::Path, pin::pin, process::ExitCode, time::Duration};
 

@@ -1,5 +1,6 @@
 //! `migrate` and `cutover`: replace the etcd of a StatefulSet. `source.rs` reads its settings, without I/O.
 
+mod protection;
 mod source;
 
 use std::{collections::BTreeMap, fmt::Debug};
@@ -12,6 +13,7 @@ use k8s_openapi::{
     api::{
         apps::v1::StatefulSet,
         core::v1::{Pod, Secret, Service},
+        networking::v1::NetworkPolicy,
         rbac::v1::{Role, RoleBinding},
     },
 };
@@ -49,7 +51,12 @@ pub async fn migrate(session: &Session, args: &MigrateArgs) -> Result<()> {
         set.map_err(|error| api_error(&format!("read the StatefulSet {}", args.from), error))?;
     let services = session.api::<Service>().list(&ListParams::default()).await;
     let services = services.map_err(|error| api_error("list Services", error))?;
-    let proposal = propose(args, &set, &services.items)?;
+    let policies = session
+        .api::<NetworkPolicy>()
+        .list(&ListParams::default())
+        .await;
+    let policies = policies.map_err(|error| api_error("list NetworkPolicies", error))?;
+    let proposal = propose(args, &set, &services.items, &policies.items)?;
     for note in &proposal.notes {
         print_note(&format!("note: {note}"));
     }

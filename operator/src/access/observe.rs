@@ -22,7 +22,7 @@ use planner::{
     desired::access::ACCESS_VOLUME,
     message::ConditionReason,
     metadata::{ObjectVersion, is_labelled},
-    names::ACCESS_FILES,
+    names::{ACCESS_FILES, CLUSTER},
     observed::{Observed, certificates::text},
     pki::Certificate,
 };
@@ -30,6 +30,7 @@ use serde_json::Value;
 
 use crate::{
     Error,
+    act::api::MANAGER,
     observe::{list, read, with_timeout},
 };
 
@@ -170,6 +171,12 @@ fn parse_certificate(secret: &Secret) -> ObservedSecret {
     let owners = secret.owner_references().iter();
     ObservedSecret {
         preconditions: ObjectVersion::of(&secret.metadata),
+        is_orphan: owners.len() == 0
+            && !secret.labels().contains_key(CLUSTER)
+            && secret
+                .labels()
+                .get("app.kubernetes.io/managed-by")
+                .is_some_and(|manager| manager == MANAGER),
         owners: owners.map(|owner| owner.uid.clone()).collect(),
         certificate: certificate.filter(|certificate| certificate.has_key(&text(&data, "tls.key"))),
         trusted: text(&data, "ca.crt"),

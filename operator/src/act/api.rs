@@ -99,7 +99,7 @@ impl<E: Etcd> Executor<'_, E> {
         observed: &Observed,
         mut object: K,
     ) -> Result<Outcome, Error> {
-        Common::of(&observed.spec, &observed.names).add_to(object.meta_mut());
+        Common::of_kind(&observed.spec, &observed.names, &K::kind(&())).add_to(object.meta_mut());
         let action = format!("create {} {}", K::kind(&()), object.name_any());
         let api: Api<K> = self.api(observed);
         let parameters = post_params();
@@ -132,7 +132,7 @@ impl<E: Etcd> Executor<'_, E> {
             return Ok(Outcome::Done);
         };
         let labels = existing.labels();
-        let is_ours = labels.get(CLUSTER_UID) == Some(&observed.names.uid)
+        let is_ours = labels.get(CLUSTER_UID) == Some(&observed.names.label_uid)
             && labels.get(CLUSTER) == Some(&observed.names.cluster);
         if is_ours {
             Ok(Outcome::Done)

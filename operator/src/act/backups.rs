@@ -1,6 +1,6 @@
 //! Executes the steps of backups and restores, with one call each.
 
-use crds::{EtcdBackup, EtcdCluster, backup::Backup};
+use crds::{EtcdBackup, EtcdCluster, EtcdRestore, backup::Backup};
 use k8s_openapi::api::{
     apps::v1::Deployment,
     core::v1::{PersistentVolumeClaim, Pod},
@@ -11,7 +11,10 @@ use planner::{
     backup::Step,
     desired::Desired,
     metadata::ObjectVersion,
-    names::{CLUSTER_ID, FINAL_BACKUP_FINALIZER, RESTORE, TLS_MODE_ANNOTATION},
+    names::{
+        CLUSTER_ID, COMPLETED_RESTORES, FINAL_BACKUP_FINALIZER, REQUEST_UID, RESTORE,
+        TLS_MODE_ANNOTATION,
+    },
     observed::{Observed, backups::Progress},
 };
 use serde_json::{Value, json};
@@ -20,7 +23,7 @@ use crate::{Error, etcd::Etcd};
 
 use super::{
     Executor, Outcome,
-    api::{with_preconditions, write_status},
+    api::{Namespaced, with_preconditions, write_status},
 };
 
 impl<E: Etcd> Executor<'_, E> {
@@ -98,6 +101,13 @@ impl<E: Etcd> Executor<'_, E> {
                 self.delete::<EtcdBackup>(observed, name, preconditions)
                     .await
             }
+            Step::MarkBackup(name, request) => {
+                self.mark::<EtcdBackup>(observed, name, request).await
+            }
+            Step::MarkRestore(name, request) => {
+                self.mark::<EtcdRestore>(observed, name, request).await
+            }
+            Step::ListRestores(list) => self.list_restores(observed, list).await,
             Step::ReportBackup(backup) => {
                 write_status(self.client, self.lease_deadline, &**backup).await
             }
@@ -123,6 +133,29 @@ impl<E: Etcd> Executor<'_, E> {
                     .await
             }
         }
+    }
+
+    async fn mark<K: Namespaced>(
+        &self,
+        observed: &Observed,
+        name: &str,
+        request: &ObjectVersion,
+    ) -> Result<Outcome, Error> {
+        let change = json!({ "metadata": { "uid": request.uid, "annotations": { REQUEST_UID: request.uid } } });
+        self.merge::<K>("annotate the request", observed, name, change)
+            .await
+    }
+
+    async fn list_restores(&self, observed: &Observed, list: &str) -> Result<Outcome, Error> {
+        let names = &observed.names;
+        let change = json!({ "metadata": { "uid": names.uid, "annotations": { COMPLETED_RESTORES: list } } });
+        self.merge::<EtcdCluster>(
+            "record the completed restores",
+            observed,
+            &names.cluster,
+            change,
+        )
+        .await
     }
 
     /// Creates or replaces the Deployment of the archiver, which takes the continuous backups.

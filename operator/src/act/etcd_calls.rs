@@ -47,7 +47,7 @@ impl<E: Etcd> Executor<'_, E> {
                 let call = self.etcd.move_leader(leader, *to);
                 self.call_etcd("transfer leadership", call).await
             }
-            EtcdStep::Compact(revision) => {
+            EtcdStep::Compact(revision) | EtcdStep::CompactEarly(revision) => {
                 let call = self.etcd.compact(&voters, *revision);
                 self.call_etcd("compact the history", call).await
             }

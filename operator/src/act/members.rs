@@ -253,7 +253,7 @@ fn exclude_departing_members(
     let selects_this_cluster = |selector: &&mut LabelSelector| {
         selector.match_labels.iter().flatten().any(|(key, value)| {
             (key == CLUSTER && *value == names.cluster)
-                || (key == CLUSTER_UID && *value == names.uid)
+                || (key == CLUSTER_UID && *value == names.label_uid)
         })
     };
 

@@ -8,8 +8,8 @@ use planner::{
     desired::Desired,
     metadata::ObjectVersion,
     names::{
-        CLUSTER_ID, CLUSTER_UID, EXPANDED_AT, IDENTITY_ANNOTATION, RETIRED, RETIRED_BY,
-        SIZE_ANNOTATION, TLS_MODE_ANNOTATION,
+        CLUSTER_ID, CLUSTER_UID, EXPANDED_AT, IDENTITY_ANNOTATION, NAMESPACE_ANNOTATION, RETIRED,
+        RETIRED_BY, SIZE_ANNOTATION, TLS_MODE_ANNOTATION,
     },
     observed::Observed,
     plan::{VolumeStep, WalStep},
@@ -38,8 +38,11 @@ impl<E: Etcd> Executor<'_, E> {
                 cluster_id,
                 volume,
             } => {
-                let annotations =
-                    json!({ CLUSTER_ID: cluster_id, TLS_MODE_ANNOTATION: names.tls_mode().name() });
+                let annotations = json!({
+                    CLUSTER_ID: cluster_id,
+                    NAMESPACE_ANNOTATION: names.namespace,
+                    TLS_MODE_ANNOTATION: names.tls_mode().name(),
+                });
                 let action = "annotate the PVC with the cluster ID";
                 self.annotate_pvc(action, observed, *member, volume, annotations)
                     .await
@@ -50,7 +53,7 @@ impl<E: Etcd> Executor<'_, E> {
                 volume,
             } => {
                 let change = json!({ "metadata": {
-                    "labels": { CLUSTER_UID: names.uid },
+                    "labels": { CLUSTER_UID: names.label_uid },
                     "annotations": { IDENTITY_ANNOTATION: identity },
                 } });
                 let change = with_preconditions(volume, change);
@@ -117,7 +120,7 @@ impl<E: Etcd> Executor<'_, E> {
             }
             WalStep::Adopt(data_pvc_uid, volume) => {
                 let change = json!({ "metadata": {
-                    "labels": { CLUSTER_UID: observed.names.uid },
+                    "labels": { CLUSTER_UID: observed.names.label_uid },
                     "ownerReferences": [desired.wal_owner(member, data_pvc_uid)],
                 } });
                 ("adopt the WAL PVC", with_preconditions(volume, change))

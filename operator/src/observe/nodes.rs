@@ -1,6 +1,6 @@
 //! The nodes that members run on.
 
-use k8s_openapi::api::core::v1::{Node, NodeCondition};
+use k8s_openapi::api::core::v1::{Node, NodeCondition, NodeSpec};
 use kube::{Api, Client, ResourceExt};
 use planner::observed::{Observed, ObservedNode};
 
@@ -10,6 +10,12 @@ use super::read;
 
 /// Label of a node with its zone.
 const ZONE: &str = "topology.kubernetes.io/zone";
+/// The taints with which the Cluster Autoscaler and Karpenter, also before its version 1, begin a drain.
+const DRAIN_TAINTS: [&str; 3] = [
+    "ToBeDeletedByClusterAutoscaler",
+    "karpenter.sh/disrupted",
+    "karpenter.sh/disruption",
+];
 
 /// Reads only the nodes that the planner needs:
 /// - the leader's node, which may be about to be drained;
@@ -78,10 +84,7 @@ async fn read_nodes(
                 since: ready_condition(&node)
                     .and_then(|condition| condition.last_transition_time.as_ref())
                     .map(|time| time.0),
-                cordoned: node
-                    .spec
-                    .as_ref()
-                    .is_some_and(|spec| spec.unschedulable == Some(true)),
+                cordoned: node.spec.as_ref().is_some_and(is_drained),
                 zone: node.labels().get(ZONE).cloned(),
             },
             None => ObservedNode {
@@ -100,4 +103,10 @@ fn ready_condition(node: &Node) -> Option<&NodeCondition> {
     conditions
         .iter()
         .find(|condition| condition.type_ == "Ready")
+}
+
+fn is_drained(node: &NodeSpec) -> bool {
+    let mut taints = node.taints.iter().flatten();
+    node.unschedulable == Some(true)
+        || taints.any(|taint| DRAIN_TAINTS.contains(&taint.key.as_str()))
 }

@@ -1,7 +1,7 @@
 //! Lists the objects with a cluster's label, and records them in [`Observed`]. An object that has a name the cluster
 //! needs but does not belong to it is recorded in `Observed::foreign`.
 
-use crds::status::TlsStatus;
+use crds::{EtcdCluster, status::TlsStatus};
 use k8s_openapi::{
     api::{
         apps::v1::StatefulSet,
@@ -13,9 +13,9 @@ use k8s_openapi::{
 };
 use kube::{Client, Resource, ResourceExt};
 use planner::{
-    common::{Kind, is_affected},
-    desired::{Desired, has_desired_fields, resource_requests},
-    metadata::{ObjectVersion, annotation, is_labelled},
+    common::{Kind, Relabel, is_affected},
+    desired::{Desired, has_desired_fields, has_lease_checkpoints, resource_requests},
+    metadata::{ObjectVersion, annotation, is_adopted_orphan, is_labelled},
     names::{self, Names, TlsMode},
     observed::{
         Budget, Observed, Policy,
@@ -24,21 +24,28 @@ use planner::{
         pod::parse_pod,
     },
 };
+use serde_json::json;
 
 use crate::Error;
 
 use super::{backups::record_restore_and_should_hide, list};
 
-/// Records the objects with the cluster's label. Returns the pods that are not members, such as those for backups.
-pub(super) async fn read_objects(
+/// Lists the objects with the cluster's label. Also returns the pods that are not members, such as those for backups.
+pub(super) async fn list_objects(
     client: &Client,
-    desired: &Desired<'_>,
-    observed: &mut Observed,
-) -> Result<Vec<Pod>, Error> {
-    let names = desired.names;
+    cluster: &EtcdCluster,
+) -> Result<(Objects, Vec<Pod>), Error> {
+    let names = &Names::of(cluster);
     let (stateful_sets, secrets, volumes, config_maps, pods, services, budgets, policies) = tokio::try_join!(
         list::<StatefulSet>(client, names, "StatefulSets"),
-        list_secrets(client, names, observed.status.tls.as_ref()),
+        list_secrets(
+            client,
+            names,
+            cluster
+                .status
+                .as_ref()
+                .and_then(|status| status.tls.as_ref())
+        ),
         list::<PersistentVolumeClaim>(client, names, "PVCs"),
         list::<ConfigMap>(client, names, "ConfigMaps"),
         list::<Pod>(client, names, "pods"),
@@ -59,25 +66,11 @@ pub(super) async fn read_objects(
         budgets,
         policies,
     };
-
-    objects.check_common_metadata(names, observed);
-    objects.infer_settings(names, observed);
-    objects.record_members(names, observed);
-    for service in &objects.services {
-        record_service(service, desired, observed)?;
-    }
-    for budget in &objects.budgets {
-        record_budget(budget, desired, observed)?;
-    }
-    for policy in &objects.policies {
-        record_policy(policy, desired, observed)?;
-    }
-    observed.foreign.sort();
-    Ok(non_member_pods)
+    Ok((objects, non_member_pods))
 }
 
 /// The objects with the cluster's name in their label. Some may be of an earlier cluster with that name.
-struct Objects {
+pub(super) struct Objects {
     stateful_sets: Vec<StatefulSet>,
     secrets: Vec<Secret>,
     volumes: Vec<PersistentVolumeClaim>,
@@ -89,30 +82,99 @@ struct Objects {
 }
 
 impl Objects {
-    /// Records in `observed.relabel` the first object whose common labels or annotations differ from the spec.
-    fn check_common_metadata(&self, names: &Names, observed: &mut Observed) {
-        let all_objects = tag_with_kind(Kind::StatefulSet, &self.stateful_sets)
-            .chain(tag_with_kind(Kind::Secret, &self.secrets))
-            .chain(tag_with_kind(Kind::PersistentVolumeClaim, &self.volumes))
-            .chain(tag_with_kind(Kind::ConfigMap, &self.config_maps))
-            .chain(tag_with_kind(Kind::Service, &self.services))
-            .chain(tag_with_kind(Kind::PodDisruptionBudget, &self.budgets))
-            .chain(tag_with_kind(Kind::NetworkPolicy, &self.policies));
-        let is_managed_name = |name: &str| {
+    pub fn record(&self, desired: &Desired<'_>, observed: &mut Observed) -> Result<(), Error> {
+        let names = desired.names;
+        self.check_metadata(desired, observed);
+        self.infer_settings(names, observed);
+        self.record_members(names, observed);
+        for service in &self.services {
+            record_service(service, desired, observed)?;
+        }
+        for budget in &self.budgets {
+            record_budget(budget, desired, observed)?;
+        }
+        for policy in &self.policies {
+            record_policy(policy, desired, observed)?;
+        }
+        observed.foreign.sort();
+        Ok(())
+    }
+
+    /// The cluster's names. It keeps the label of the objects that it owns or is told to adopt, so that no pod restarts.
+    pub fn names(&self, cluster: &EtcdCluster) -> Names {
+        let names = Names::of(cluster);
+        let label =
+            |metadata: &ObjectMeta| metadata.labels.as_ref()?.get(names::CLUSTER_UID).cloned();
+        let is_own = |metadata: &ObjectMeta| {
+            let mut owners = metadata.owner_references.iter().flatten();
+            owners.any(|owner| owner.uid == names.uid) || is_labelled(metadata, &names)
+        };
+        let own = self
+            .managed(&names)
+            .filter(|(_, metadata)| is_own(metadata))
+            .find_map(|(_, metadata)| label(metadata));
+        let with_label = |uid: String| Names {
+            identity: uid.clone(),
+            label_uid: uid,
+            ..names.clone()
+        };
+        let adopted = || {
+            annotation(&cluster.metadata, names::ADOPT)
+                .map(with_label)
+                .filter(|names| self.orphan(names).is_some())
+        };
+        own.map(with_label)
+            .or_else(adopted)
+            .unwrap_or_else(|| names.clone())
+    }
+
+    /// An adopted object that has yet to get its owner. For PVCs, `spec.storage.retain` decides.
+    pub fn orphan<'a>(&'a self, names: &'a Names) -> Option<(Kind, &'a ObjectMeta)> {
+        if names.label_uid == names.uid {
+            return None;
+        }
+        self.managed(names).find(|(kind, metadata)| {
+            *kind != Kind::PersistentVolumeClaim
+                && metadata.deletion_timestamp.is_none()
+                && is_adopted_orphan(metadata, names)
+        })
+    }
+
+    /// Leaves out a user's copies of the objects, which have the same labels.
+    fn managed<'a>(&'a self, names: &'a Names) -> impl Iterator<Item = (Kind, &'a ObjectMeta)> {
+        let is_managed_name = move |name: &str| {
             names.is_reserved(name)
                 || names.member_number_from_wal_pvc(name).is_some()
                 || name == names.archiver()
                 || name == names.archiver_secret()
                 || name == names.access_config_map()
         };
-        for (kind, metadata) in all_objects {
-            // Check the name too, because a user's copy of one of these objects has the same labels.
-            if is_affected(&observed.spec, metadata)
-                && is_labelled(metadata, names)
-                && metadata.name.as_deref().is_some_and(is_managed_name)
-            {
+        tag_with_kind(Kind::StatefulSet, &self.stateful_sets)
+            .chain(tag_with_kind(Kind::PersistentVolumeClaim, &self.volumes))
+            .chain(tag_with_kind(Kind::Secret, &self.secrets))
+            .chain(tag_with_kind(Kind::ConfigMap, &self.config_maps))
+            .chain(tag_with_kind(Kind::Service, &self.services))
+            .chain(tag_with_kind(Kind::PodDisruptionBudget, &self.budgets))
+            .chain(tag_with_kind(Kind::NetworkPolicy, &self.policies))
+            .filter(move |(_, metadata)| metadata.name.as_deref().is_some_and(is_managed_name))
+    }
+
+    /// Records in `observed.relabel` the first object whose labels, annotations or owner need a patch.
+    fn check_metadata(&self, desired: &Desired<'_>, observed: &mut Observed) {
+        let names = desired.names;
+        for (kind, metadata) in self.managed(names) {
+            if is_affected(&observed.spec, kind, metadata) && is_labelled(metadata, names) {
                 observed.check_common_metadata(kind, metadata);
             }
+        }
+        if observed.relabel.is_none()
+            && let Some((kind, metadata)) = self.orphan(names)
+        {
+            observed.relabel = Some(Relabel {
+                kind,
+                name: metadata.name.clone().unwrap_or_default(),
+                patch: json!({ "metadata": { "uid": metadata.uid, "ownerReferences": [desired.owner()] } }),
+            });
         }
     }
 
@@ -122,6 +184,7 @@ impl Objects {
         let stateful_sets = filter_by_cluster_uid(&self.stateful_sets, names);
         let volumes = filter_by_cluster_uid(&self.volumes, names);
         observed.status.requests = resource_requests(&observed.status, &stateful_sets);
+        observed.status.lease_checkpoints = has_lease_checkpoints(&observed.status, &stateful_sets);
 
         let identity = volumes
             .iter()

@@ -51,6 +51,16 @@ pub(super) async fn query_cluster<E: Etcd>(
     }
 
     if !observed.has_alarm() {
+        if let Some(due) = observed
+            .status
+            .next_compaction
+            .as_ref()
+            .filter(|next| next.at_bytes == 0)
+        {
+            observed.compacted = with_timeout(etcd.is_compacted(&addresses, due.revision))
+                .await
+                .ok();
+        }
         return;
     }
     match with_timeout(etcd.alarms(&addresses)).await {

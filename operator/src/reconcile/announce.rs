@@ -314,6 +314,14 @@ impl<E: Etcd> Context<E> {
                 .publish_event(observed, kind, reason, "Backup", &note)
                 .await;
         }
+        if let Step::Etcd(EtcdStep::CompactEarly(revision)) = step {
+            let note = format!(
+                "compacted the history before revision {revision}, so that it does not fill the quota"
+            );
+            return self
+                .publish_event(observed, EventType::Normal, "Compacted", "Compact", &note)
+                .await;
+        }
 
         let (reason, action, number, description) = match step {
             Step::Set(SetStep::CreateSet(number)) => {

@@ -26,18 +26,18 @@ use crate::model::{
     },
 };
 
-const BACKUP_IS_HEALTHY: Expect =
+pub const BACKUP_IS_HEALTHY: Expect =
     Expect::Predicate(|world| backup_condition_has_reason(world, "Archiving"));
 pub const RESTORE_COMPLETED: Expect =
     Expect::Predicate(|world| restore_status(world)["phase"] == "Completed");
-const RESTORE_FAILED: Expect =
+pub const RESTORE_FAILED: Expect =
     Expect::Predicate(|world| restore_status(world)["phase"] == "Failed");
 pub const REQUEST_RESTORE: Action =
     Action::ChangeWorld(|world| request_restore(world, json!({ "to": { "revision": 7 } })));
-const REQUEST_BACKUP: Action = Action::ChangeWorld(|world| {
+pub const REQUEST_BACKUP: Action = Action::ChangeWorld(|world| {
     create_backup_or_restore(world, "etcdbackups", "manual", json!({}))
 });
-const WAIT_UNTIL_SETTLED: ScenarioStep =
+pub const WAIT_UNTIL_SETTLED: ScenarioStep =
     Action::ReconcileTimes(PASSES_TO_SYNC_STATUS).then_wait_for(Expect::Ready);
 
 pub fn backup_spec_with_replicas(replicas: i32) -> Box<EtcdClusterSpec> {
@@ -99,7 +99,7 @@ fn restore_status(world: &World) -> Value {
     object_or_null(world, "etcdrestores", "undo")["status"].clone()
 }
 
-fn manual_backup_phase(world: &World) -> Value {
+pub fn manual_backup_phase(world: &World) -> Value {
     object_or_null(world, "etcdbackups", "manual")["status"]["phase"].clone()
 }
 
@@ -206,7 +206,7 @@ fn a_cluster_is_restored_in_place() {
     assert_eq!(world.store.list_objects("persistentvolumeclaims").len(), 4);
 }
 
-const REQUEST_UNDO: Action = Action::ChangeWorld(|world| {
+pub const REQUEST_UNDO: Action = Action::ChangeWorld(|world| {
     request_restore(
         world,
         json!({ "undo": { "prefix": "a/", "to": { "revision": 7 } } }),

@@ -2,6 +2,7 @@
 
 use crds::{
     EtcdClusterSpec,
+    cluster::RepairMode,
     replication::{DesiredRole, SiteRole},
     status::condition,
 };
@@ -11,9 +12,10 @@ use serde_json::{Value, from_value, json};
 use crate::model::{
     CLUSTER_NAME,
     faults::{FaultPoints, assert_survives_faults, sample_delays},
+    neighbours::DELETE_ALL_PVCS,
     scenario::{
-        Action, Expect, PASSES_TO_REACT, PASSES_TO_STAY_STABLE, Scenario, ScenarioStep,
-        spec_with_replicas,
+        Action, Expect, PASSES_BEYOND_TIMEOUTS, PASSES_TO_REACT, PASSES_TO_STAY_STABLE, Scenario,
+        ScenarioStep, spec_with_replicas,
     },
     simulation::{run_scenario, try_run_scenario},
     world::{
@@ -177,4 +179,87 @@ fn only_the_own_fence_is_lifted() {
         Action::ChangeWorld(World::fence_from_other_site).then_continue(),
         Action::ReconcileTimes(PASSES_TO_STAY_STABLE).then_wait_for(Expect::Stalled("Fenced")),
     ]);
+}
+
+/// Plays these steps on a standby of three, and returns the number of members that it has ever had.
+fn members_of_standby_after(steps: Scenario) -> i64 {
+    let start = vec![
+        create(DesiredRole::Standby).then_continue(),
+        PROMOTE_OTHER_SITE.then_wait_for(FOLLOWS),
+    ];
+    run_scenario(&[start, steps].concat()).status().next_member
+}
+
+fn at_length(expected: Expect) -> ScenarioStep {
+    Action::ReconcileTimes(PASSES_BEYOND_TIMEOUTS).then_wait_for(expected)
+}
+
+#[test]
+fn mistyped_flag_halts_the_update_of_a_standby() {
+    let steps = vec![
+        Action::EditSpec(|spec| {
+            spec.etcd.extra_args =
+                from_value(json!([{ "name": "frobnicate", "value": "x" }])).unwrap()
+        })
+        .then_continue(),
+        at_length(Expect::Stalled("InvalidExtraArgs")),
+        Action::ChangeWorld(|world| {
+            assert_eq!(
+                world.condition(condition::ALL_MEMBERS_READY).message,
+                "2 of 3 members follow the primary"
+            )
+        })
+        .then_continue(),
+        Action::EditSpec(|spec| spec.etcd.extra_args.clear()).then_wait_for(FOLLOWS),
+    ];
+    assert_eq!(members_of_standby_after(steps), 3);
+}
+
+#[test]
+fn update_of_a_standby_has_a_pause_and_a_canary() {
+    let steps = vec![
+        Action::EditSpec(|spec| (spec.update.paused, spec.etcd.max_txn_ops) = (true, Some(200)))
+            .then_wait_for(Expect::MembersUpdatedReason("UpdatePaused")),
+        Action::EditSpec(|spec| {
+            (spec.update.paused, spec.update.canary.pause_after_canary) = (false, true)
+        })
+        .then_wait_for(Expect::MembersUpdatedReason("CanaryPaused")),
+        Action::EditSpec(|spec| spec.update.canary.pause_after_canary = false)
+            .then_wait_for(Expect::MembersUpdatedReason("AllMembersUpdated")),
+    ];
+    assert_eq!(members_of_standby_after(steps), 3);
+}
+
+#[test]
+fn repairs_of_a_standby_follow_the_spec() {
+    let steps = vec![
+        Action::EditSpec(|spec| {
+            (spec.repair.mode, spec.repair.max_per_hour) = (RepairMode::Manual, 1)
+        })
+        .then_continue(),
+        Action::ChangeWorld(|world| world.fail_node_of("db-1-0")).then_continue(),
+        at_length(Expect::Stalled("MemberAway")),
+        Action::EditSpec(|spec| spec.repair.mode = RepairMode::Auto).then_wait_for(FOLLOWS),
+        Action::DeletePvc("db-2").then_continue(),
+        Action::DeletePod("db-2-0").then_continue(),
+        at_length(Expect::Predicate(|world| world.store.pvc("db-4").is_none())),
+        Action::EditSpec(|spec| spec.repair.max_per_hour = 2).then_wait_for(FOLLOWS),
+    ];
+    assert_eq!(members_of_standby_after(steps), 5);
+}
+
+#[test]
+fn standby_holds_deleted_volumes_until_it_has_another_copy() {
+    let steps = vec![
+        Action::ChangeWorld(|world| world.block_pod_start("db-3")).then_continue(),
+        DELETE_ALL_PVCS.then_continue(),
+        at_length(Expect::Stalled("VolumesTerminating")),
+        Action::ChangeWorld(|world| {
+            assert_eq!(world.store.list_objects("persistentvolumeclaims").len(), 4);
+            world.unblock_pod_starts();
+        })
+        .then_continue(),
+        Action::EditSpec(|spec| spec.repair.max_per_hour = 3).then_wait_for(FOLLOWS),
+    ];
+    assert_eq!(members_of_standby_after(steps), 6);
 }

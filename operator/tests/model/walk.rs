@@ -42,7 +42,7 @@ fn apply_random_event(world: &mut World, rng: &mut StdRng) -> Option<String> {
     let config_map = random_name(world, "configmaps", rng);
 
     // The width of each range is the weight of its event.
-    match rng.random_range(0..24) {
+    match rng.random_range(0..26) {
         0..=4 => Some(scale_randomly(world, rng)),
         5 | 6 => {
             world.delete_pod(pod.as_ref()?);
@@ -92,6 +92,19 @@ fn apply_random_event(world: &mut World, rng: &mut StdRng) -> Option<String> {
         20 => Some(set_invalid_flag_randomly(world, rng)),
         21 => Some(set_hibernation_randomly(world, rng)),
         22 => Some(change_storage(world, rng)),
+        23 => {
+            world.orphan_and_recreate();
+            world.prune();
+            world.adopt_objects();
+            Some("recreates the cluster, and adopts its orphans".to_owned())
+        }
+        24 => {
+            world.restore_nodes();
+            world.export_and_import();
+            world.prune();
+            world.adopt_objects();
+            Some("restores the namespace, and adopts it".to_owned())
+        }
         _ => {
             let member = member?;
             world.may_remove(&member).then(|| {

@@ -13,6 +13,7 @@ mod hash;
 pub mod invariants;
 mod kubelets;
 pub mod members;
+mod neighbours;
 mod nodes;
 mod queries;
 mod servers;
@@ -372,7 +373,7 @@ impl World {
             let (plural, _, name) = key;
             let can_be_removed = match plural.as_str() {
                 "persistentvolumeclaims" => !mounted_pvcs.contains(name),
-                "etcdclusters" | "etcdusers" | "etcdroles" => {
+                "etcdclusters" | "etcdusers" | "etcdroles" | "services" => {
                     let has_finalizer = !object["metadata"]["finalizers"][0].is_null();
                     !has_finalizer
                 }

@@ -74,7 +74,7 @@ fn deleted_keys_and_cluster_are_restored() {
 
 impl Fixture {
     /// Creates an EtcdBackup or EtcdRestore, and asserts that it ends in `phase` with a message containing `message`.
-    fn create_resource_expecting(
+    pub(super) fn create_resource_expecting(
         &self,
         kind: &str,
         name: &str,

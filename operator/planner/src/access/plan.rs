@@ -95,6 +95,8 @@ pub struct ObservedSecret {
     pub preconditions: ObjectVersion,
     /// The UIDs of its owners.
     pub owners: Vec<String>,
+    /// Whether the operator has made it for a user, and it has no owner any more.
+    pub is_orphan: bool,
     /// Its certificate; `None` if it is invalid or does not match its key.
     pub certificate: Option<Certificate>,
     /// Its CA bundle.
@@ -553,7 +555,10 @@ fn claim_name<'a, K: Managed>(
             .store
             .as_ref()
             .map_err(|reason| refuse(reason.clone()))?;
-        let adopts = object.adopts() || adopts_from_backup(object, cluster);
+        // A restored object has lost its status. The finalizer shows that it has passed this check, unless it was renamed.
+        let is_restored =
+            cluster.names.is_adopted() && has_finalizer && object.meta().generation == Some(1);
+        let adopts = object.adopts() || is_restored || adopts_from_backup(object, cluster);
         if K::exists(store, &name) && !adopts {
             let message = format!(
                 "the {} {name} exists in etcd, and this object did not create it. It was not changed. To take it \
@@ -724,7 +729,14 @@ fn plan_certificate(
     let secret = observed.secrets.get(&secret_name);
     let names = &cluster.names;
     let is_reserved = names.is_reserved(&secret_name) || secret_name == names.archiver_secret();
-    if is_reserved || secret.is_some_and(|secret| !is_owned_by_user(&secret)) {
+    let is_restored = secret.is_some_and(|secret| {
+        secret.is_orphan
+            && secret
+                .certificate
+                .as_ref()
+                .is_some_and(|certificate| certificate.name == name)
+    });
+    if is_reserved || (!is_restored && secret.is_some_and(|secret| !is_owned_by_user(&secret))) {
         let message = format!(
             "the Secret {secret_name} belongs to something else. It was not changed. Set another \
              spec.certificate.secretName"
@@ -751,7 +763,7 @@ fn plan_certificate(
             && !needs_renewal
             && !certificate.is_not_yet_valid(observed.now)
     });
-    if is_current && secret.is_some_and(|secret| secret.trusted == signer.trusted) {
+    if is_current && !is_restored && secret.is_some_and(|secret| secret.trusted == signer.trusted) {
         return Ok(None);
     }
     Ok(Some(Action::Certify {

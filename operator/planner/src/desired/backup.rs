@@ -20,6 +20,7 @@ use crate::{
         ARCHIVE_LABEL, ARCHIVER_COMPONENT, BACKUP_OF_LABEL, BASE_BACKUP_ANNOTATION, CLUSTER_UID,
         COMPONENT, METRICS_PORT, SERVING_LABEL, Side, TASK_COMPONENT, TEMPLATE_HASH,
     },
+    versions::highest_version,
 };
 
 use super::{
@@ -210,7 +211,7 @@ impl Desired<'_> {
                 "revisionHistoryLimit": 1,
                 // `Recreate` would wait forever for a pod on a failed node. If that pod still runs, it does no harm.
                 "strategy": { "type": "RollingUpdate", "rollingUpdate": { "maxSurge": 0, "maxUnavailable": 1 } },
-                "selector": { "matchLabels": { CLUSTER_UID: self.names.uid, COMPONENT: ARCHIVER_COMPONENT } },
+                "selector": { "matchLabels": { CLUSTER_UID: self.names.label_uid, COMPONENT: ARCHIVER_COMPONENT } },
                 "template": template,
             },
         });
@@ -300,6 +301,10 @@ impl Desired<'_> {
         builder.add_flag("to", undo.to.time.clone().or(revision).unwrap_or_default());
         if let Some(history) = &undo.to.history {
             builder.add_flag("history", history);
+            // Older servers accept any history, and do not know the flag.
+            if highest_version(["0.2.5", self.version].into_iter()) == Some(self.version) {
+                builder.add_flag("other-history", true);
+            }
         }
         builder.add_flag("only-missing", undo.only_missing);
         let leases = match undo.leases {
@@ -391,6 +396,11 @@ impl Desired<'_> {
     /// A bare pod instead of a Job: the planner decides about retries, and a sidecar would keep a Job from completing.
     fn bare_pod(&self, name: &str, mut builder: PodBuilder) -> Result<Pod, SpecError> {
         builder.spec["restartPolicy"] = json!("Never");
+        // A restored pod would run its task again.
+        builder.labels.insert(
+            "velero.io/exclude-from-backup".to_owned(),
+            "true".to_owned(),
+        );
         let mut pod = self.pod_template(builder, TASK_COMPONENT);
         pod["metadata"]["name"] = json!(name);
         pod["metadata"]["ownerReferences"] = json!([self.owner()]);
@@ -404,11 +414,11 @@ impl Desired<'_> {
         labels.remove(SERVING_LABEL);
         labels.extend(self.names.labels().into_iter().chain(builder.labels));
         labels.insert(COMPONENT.to_owned(), component.to_owned());
-        let resources = self
-            .spec
-            .backup
-            .as_ref()
-            .and_then(|backup| backup.resources.as_ref());
+        // Without `spec.backup`, the pod restores a new cluster. A ResourceQuota may require limits.
+        let resources = match &self.spec.backup {
+            Some(backup) => backup.resources.as_ref(),
+            None => self.spec.pod.resources.as_ref(),
+        };
         let default_resources = json!({ "requests": { "cpu": "50m", "memory": "128Mi" } });
         let container = self.container_with(json!({
             "args": builder.args,

@@ -79,7 +79,7 @@ impl Desired<'_> {
     /// Selects the backup and restore pods.
     fn backup_selector(&self) -> Value {
         json!({
-            "matchLabels": { CLUSTER_UID: self.names.uid },
+            "matchLabels": { CLUSTER_UID: self.names.label_uid },
             "matchExpressions": [
                 { "key": COMPONENT, "operator": "In", "values": [ARCHIVER_COMPONENT, TASK_COMPONENT] },
             ],

@@ -50,6 +50,18 @@ impl ObservedMember {
         self.record.as_ref()?.record.as_ref()
     }
 
+    /// Whether a PVC of it is deleted, and exists only as long as its pod.
+    pub(crate) fn holds_deleted_volume(&self) -> bool {
+        let is_deleted = |volume: &Volume| {
+            volume.deleting || volume.wal_volume().is_some_and(|wal| wal.deleting)
+        };
+        self.volume.as_ref().is_some_and(is_deleted)
+            && self
+                .pod
+                .as_ref()
+                .is_some_and(|pod| pod.node.is_some() && !pod.deleting)
+    }
+
     /// The template of its missing pod, if its StatefulSet should have a pod and has none.
     pub fn missing_pod_template(&self) -> Option<&TemplateId> {
         let set = self.stateful_set.as_ref()?;
@@ -86,6 +98,8 @@ pub struct Volume {
     pub cluster_id: Option<String>,
     /// The TLS mode of its member, from its annotation.
     pub tls_mode: Option<TlsMode>,
+    /// The namespace that its data was written in, if that is another one.
+    pub moved_from: Option<String>,
     /// Whether it is deleted with the cluster.
     pub owned: bool,
     /// The requested size, in bytes.
@@ -228,6 +242,8 @@ pub fn parse_pvc(pvc: &PersistentVolumeClaim, owner_uid: &str) -> Volume {
         preconditions: ObjectVersion::of(&pvc.metadata),
         cluster_id: annotation(&pvc.metadata, names::CLUSTER_ID),
         tls_mode: TlsMode::read(pvc.annotations()),
+        moved_from: annotation(&pvc.metadata, names::NAMESPACE_ANNOTATION)
+            .filter(|name| Some(name) != pvc.metadata.namespace.as_ref()),
         owned: owners.iter().any(|owner| owner.uid == owner_uid),
         requested_bytes: requested.and_then(quantity::bytes).unwrap_or_default(),
         size: annotation(&pvc.metadata, names::SIZE_ANNOTATION)

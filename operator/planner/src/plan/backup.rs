@@ -21,8 +21,8 @@ use crate::{
 };
 
 use super::{
-    Facts, Step, Verdict, backup_status::time_from_millis, deferred, grow::running_pod, origin,
-    restore, undo, version::is_upgrade,
+    Facts, Step, Verdict, backup_status::time_from_millis, copies, deferred, grow::running_pod,
+    origin, restore, undo, version::is_upgrade,
 };
 
 /// How long the deletion of a cluster waits for its last base backup.
@@ -45,6 +45,8 @@ pub(super) fn due_steps(facts: &Facts<'_>) -> impl Iterator<Item = BackupStep> {
         Some(_) => &[set_finalizer],
         None => &[
             set_finalizer,
+            copies::mark_request,
+            copies::list_completed_restores,
             maintain_network_policy,
             maintain_volume,
             maintain_archiver,
@@ -249,6 +251,11 @@ fn run_etcd_backup(facts: &Facts<'_>) -> Option<BackupStep> {
         return Some(BackupStep::ReportBackup(
             etcd_backup.with_failure(NO_BACKUP_MESSAGE),
         ));
+    }
+    if copies::is_copy(etcd_backup) {
+        let message = "this is a copy of an earlier EtcdBackup, so no base is taken under its name. To restore the earlier \
+                       base, name its time";
+        return Some(BackupStep::ReportBackup(etcd_backup.with_failure(message)));
     }
     let status_in_phase = |phase, message| EtcdBackupStatus {
         phase,

@@ -9,7 +9,7 @@ use super::{Facts, Step, Verdict, VolumeStep, recover::may_have_data};
 
 /// The kinds of all objects of a cluster except its PVCs, for `kubectl delete`.
 const KINDS_TO_DELETE: &str =
-    "statefulset,service,configmap,secret,poddisruptionbudget,networkpolicy";
+    "statefulset,service,configmap,secret,poddisruptionbudget,networkpolicy,deployment";
 
 /// Whether a member has a pod, or may have had one.
 fn is_deployed(member: &ObservedMember) -> bool {
@@ -51,8 +51,8 @@ fn is_pvc_of_earlier_cluster(object: &Foreign) -> bool {
     object.kind == "PersistentVolumeClaim" && !object.cluster_uid.is_empty()
 }
 
-/// Handles objects that have the cluster's names but do not belong to it. Only PVCs are ever adopted, and only when an
-/// annotation requests it.
+/// Handles objects that have the cluster's names but do not belong to it. If only PVCs are left, it adopts them
+/// when an annotation requests it. With other objects, the observation has taken over their label.
 pub(super) fn resolve_conflicts(facts: &Facts<'_>) -> Option<Verdict> {
     if let Some(terminating) = conflicting_objects(facts).find(|object| object.will_be_deleted) {
         let message = format!(
@@ -90,16 +90,25 @@ fn report_conflict(facts: &Facts<'_>, object: &Foreign) -> Verdict {
     let uid = &object.cluster_uid;
     let names = &facts.observed.names;
     // Suggest a deletion by label only for another cluster's UID. With this cluster's UID it would delete this cluster.
-    let message = if uid.is_empty() || *uid == names.uid {
+    let message = if uid.is_empty() || *uid == names.label_uid {
         format!(
             "{kind} {name} has a name that this cluster needs, but does not belong to it. It was not changed. Delete \
              or rename it, or give this cluster another name"
         )
+    } else if facts.observed.members.is_empty()
+        && facts.observed.annotations.get(ADOPT) != Some(uid)
+    {
+        format!(
+            "{kind} {name} belongs to an earlier cluster with this name, as after the restore of a namespace. To continue \
+             with its data, members and CAs, run 'kubectl -n {} annotate etcd {} --overwrite {ADOPT}={uid}'. Or give \
+             this cluster another name",
+            names.namespace, names.cluster
+        )
     } else {
         format!(
             "{kind} {name} belongs to an earlier cluster with this name (UID {uid}), whose members may still run. \
-             'kubectl -n {} delete {KINDS_TO_DELETE} -l {CLUSTER_UID}={uid}' stops them and deletes everything except their \
-             volumes. Or give this cluster another name",
+             'kubectl -n {} delete {KINDS_TO_DELETE} -l {CLUSTER_UID}={uid}' stops them and deletes their CAs and all else but \
+             their volumes. Or give this cluster another name",
             names.namespace
         )
     };

@@ -18,7 +18,7 @@ use crate::{
     time::saturating_add,
 };
 
-use super::{grow::running_pod, hex};
+use super::{grow::running_pod, hex, recover::may_have_data, site::is_standby};
 
 /// The smallest majority.
 pub fn quorum(members: usize) -> usize {
@@ -87,6 +87,30 @@ impl<'a> Facts<'a> {
         self.voters
             .iter()
             .filter_map(|voter| self.member_number(voter))
+    }
+
+    /// The members that updates and repairs are about: the voters, or the members of a standby, which has none.
+    pub(super) fn full_members(&self) -> Vec<i64> {
+        if !is_standby(self) {
+            return self.voter_numbers().collect();
+        }
+        let members = self.observed.members.iter();
+        let begun = members.filter(|(_, member)| {
+            may_have_data(member)
+                && member
+                    .stateful_set
+                    .as_ref()
+                    .is_some_and(|set| !set.deleting)
+        });
+        begun
+            .map(|(number, _)| *number)
+            .filter(|number| !self.observed.retired.contains_key(number))
+            .collect()
+    }
+
+    /// Whether a member is healthy, or runs as a standby. A new pod or volume would not bring a lost primary back.
+    pub(super) fn is_working(&self, number: i64) -> bool {
+        self.is_healthy(number) || (self.observed.is_standby_member(number) && is_standby(self))
     }
 
     /// The numbers of all managed members in etcd's member list, learners last.

@@ -58,8 +58,15 @@ fn annotate_cluster_id(facts: &Facts<'_>, number: i64, member: &ObservedMember) 
     let stored_id = facts.observed.status.cluster_id.as_ref()?;
     let volume = member.volume.as_ref().filter(|volume| !volume.deleting)?;
     // The TLS mode is recorded too: a cluster that adopts the PVCs has no other way to know whether peer URLs use TLS.
-    let needs_annotation =
-        volume.cluster_id.is_none() || volume.tls_mode != Some(facts.observed.names.tls_mode());
+    // The pod of a member from another namespace has the old names until its update.
+    let has_arrived = volume.moved_from.is_some()
+        && member
+            .pod
+            .as_ref()
+            .is_some_and(|pod| pod.template.full_hash == facts.observed.template.full_hash);
+    let needs_annotation = has_arrived
+        || volume.cluster_id.is_none()
+        || volume.tls_mode != Some(facts.observed.names.tls_mode());
     (needs_annotation && facts.has_started(number)).then(|| {
         Step::Volume(VolumeStep::NoteCluster {
             member: number,

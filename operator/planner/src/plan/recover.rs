@@ -335,7 +335,7 @@ fn refuse_if_quorum_runs(
 /// The number of members of the cluster, as far as it is known.
 fn member_count(facts: &Facts<'_>, request: &Request, survivor: i64) -> usize {
     // After an adoption, members whose PVCs are missing count too: the others cannot elect a leader without them.
-    let includes_missing = is_adopted(facts)
+    let includes_missing = facts.observed.names.is_adopted()
         && (is_in_progress(facts, survivor) || missing_members_verdict(facts).is_some());
     let discarded: BTreeSet<&String> = request.discard.iter().collect();
     let missing = discarded.into_iter().filter(|name| is_missing(facts, name));
@@ -394,7 +394,7 @@ fn may_start(facts: &Facts<'_>, number: i64) -> bool {
     let Some(member) = facts.observed.members.get(&number) else {
         return false;
     };
-    if facts.observed.fenced.contains(&number) || data_loss(facts, number).is_some() {
+    if facts.observed.should_stop(number) || data_loss(facts, number).is_some() {
         return false;
     }
     // A stopped member will be started again unless it is discarded.
@@ -419,11 +419,6 @@ fn may_start(facts: &Facts<'_>, number: i64) -> bool {
         .max(pod.readiness_changed_at)
         .max(pod.deletion_deadline);
     is_node_ready && is_before_timeout(last_change, START_TIMEOUT)
-}
-
-/// Whether the PVCs were adopted from an earlier cluster with the same name.
-fn is_adopted(facts: &Facts<'_>) -> bool {
-    facts.observed.names.identity != facts.observed.names.uid
 }
 
 /// Whether a recovery from this member is already in progress.
@@ -811,7 +806,7 @@ pub(super) fn missing_members_verdict(facts: &Facts<'_>) -> Option<Verdict> {
         reports_no_leader && pod.is_some_and(|pod| !pod.deleting && is_pod_timeout_over(facts, pod))
     };
     if former_voters.is_empty()
-        || (former_voters.len() > 1 && !is_adopted(facts))
+        || (former_voters.len() > 1 && !facts.observed.names.is_adopted())
         || !former_voters.iter().all(is_leaderless)
     {
         return None;

@@ -31,7 +31,7 @@ pub(super) fn remount_volumes(facts: &Facts<'_>) -> Option<Verdict> {
     let (number, step) = members.find_map(|(number, member)| {
         disk_error(facts, *number)?;
         // A pod on an unreachable node would terminate only when the node is back.
-        if is_node_unreachable(facts, *number, member) {
+        if is_node_unreachable(facts, *number, member) || member.holds_deleted_volume() {
             return None;
         }
         let down_since = facts.last_status(*number)?.down_since.as_ref()?.0;

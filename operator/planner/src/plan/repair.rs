@@ -52,13 +52,14 @@ use super::{
     grow::{add_missing_member, join_members, running_pod},
     leadership::{is_cordoned, transfer_leadership},
     leave::{remove_from_service, remove_member},
+    moved::report_moved_members,
     operation::{is_backoff_over, new_operation, run_operation},
     pod_problems::is_blocked_by_anti_affinity,
     recover::{lost_quorum_verdict, missing_members_verdict},
     remount,
     roll::{needs_update, update_hold_reason},
     stopped::stop_member,
-    storage::{sizes_too_small, volume_mismatch},
+    storage::{sizes_too_small, terminating_volumes, volume_mismatch},
 };
 
 /// How long the pod of a successor (the member that replaces another) may take to start after the old member was
@@ -120,7 +121,7 @@ fn replacement_cause(facts: &Facts<'_>, number: i64) -> Option<Cause> {
         return cause(Urgency::Corrupt, "MemberCorrupt", message);
     }
 
-    let is_healthy = facts.is_healthy(number);
+    let is_healthy = facts.is_working(number);
     if let Some(loss) = data_loss(facts, number) {
         // A terminating PVC exists as long as its pod, and the member serves until then.
         let urgency = if is_healthy {
@@ -277,8 +278,7 @@ fn plan_replacement(
         return None;
     }
 
-    let ConditionReason { reason, message } = cause.reason;
-    let member = observed.names.member(number);
+    let ConditionReason { reason, message } = cause.reason.clone();
     let wait = |explanation: String| {
         let message = format!("{message}; {explanation}");
         Some(Err(Verdict::working(Step::Wait, reason, message)))
@@ -296,7 +296,6 @@ fn plan_replacement(
         return None;
     }
 
-    let is_requested = is_volume_update || observed.members_to_replace.contains(&number);
     let is_only_member = facts.voters.len() == 1;
     if is_only_member && matches!(cause.urgency, Urgency::Lost | Urgency::Corrupt) {
         let remedy = "It is the only member, so it cannot be replaced: restore the volume, or restore the cluster from a \
@@ -306,29 +305,8 @@ fn plan_replacement(
             format!("{message}. {remedy}"),
         )));
     }
-    if observed.spec.repair.mode == RepairMode::Manual && !is_requested {
-        let remedy = format!(
-            "spec.repair.mode is Manual: fix the cause, or replace the member with 'kubectl -n {} annotate etcd {} \
-             --overwrite cairn.dev/replace={member}'",
-            observed.names.namespace, observed.names.cluster
-        );
-        return Some(Err(Verdict::stalled(
-            reason,
-            format!("{message}. {remedy}"),
-        )));
-    }
-
-    match due_at(facts, number, cause.urgency) {
-        Some(due) if due <= observed.now => {}
-        Some(due) => return wait(format!("it is replaced after {due} unless it recovers")),
-        None => return wait("it will be replaced unless it recovers".to_owned()),
-    }
-    if !is_requested && let Some(until) = rate_limited_until(facts, status) {
-        let limit = observed.spec.repair.max_per_hour;
-        return wait(format!(
-            "{limit} members were replaced within an hour; the next replacement is after {until}. Find the cause of the \
-             failures"
-        ));
+    if let Some(verdict) = hold_back(facts, status, number, &cause) {
+        return Some(Err(verdict));
     }
 
     // No member joins during a CORRUPT alarm.
@@ -353,6 +331,64 @@ fn plan_replacement(
         .filter(|successor| *successor != number);
     let operation = new_operation(observed, OperationType::Replace, number, successor);
     Some(Ok(operation))
+}
+
+/// Why `spec.repair` does not allow a replacement now.
+fn hold_back(
+    facts: &Facts<'_>,
+    status: &EtcdClusterStatus,
+    number: i64,
+    cause: &Cause,
+) -> Option<Verdict> {
+    let observed = facts.observed;
+    let ConditionReason { reason, message } = cause.reason.clone();
+    let member = observed.names.member(number);
+    let wait = |explanation: String| {
+        Some(Verdict::working(
+            Step::Wait,
+            reason,
+            format!("{message}; {explanation}"),
+        ))
+    };
+    let is_requested =
+        cause.urgency == Urgency::VolumeMismatch || observed.members_to_replace.contains(&number);
+    if observed.spec.repair.mode == RepairMode::Manual && !is_requested {
+        let remedy = format!(
+            "spec.repair.mode is Manual: fix the cause, or replace the member with 'kubectl -n {} annotate etcd {} \
+             --overwrite cairn.dev/replace={member}'",
+            observed.names.namespace, observed.names.cluster
+        );
+        return Some(Verdict::stalled(reason, format!("{message}. {remedy}")));
+    }
+
+    match due_at(facts, number, cause.urgency) {
+        Some(due) if due <= observed.now => {}
+        Some(due) => return wait(format!("it is replaced after {due} unless it recovers")),
+        None => return wait("it will be replaced unless it recovers".to_owned()),
+    }
+    if !is_requested
+        && terminating_volumes(facts).is_none()
+        && let Some(until) = rate_limited_until(facts, status)
+    {
+        let limit = observed.spec.repair.max_per_hour;
+        return wait(format!(
+            "{limit} members were replaced within an hour; the next replacement is after {until}. Find the cause of the \
+             failures"
+        ));
+    }
+    None
+}
+
+/// Whether a member of a standby is replaced now (`Ok`), or why that waits. `None` if it stays.
+pub(super) fn judge_standby_member(
+    facts: &Facts<'_>,
+    status: &EtcdClusterStatus,
+    number: i64,
+) -> Option<Result<(), Verdict>> {
+    // Its successor comes after it, so a wrong size or StorageClass would cost a member.
+    let cause = replacement_cause(facts, number)
+        .filter(|cause| cause.urgency != Urgency::VolumeMismatch)?;
+    Some(hold_back(facts, status, number, &cause).map_or(Ok(()), Err))
 }
 
 /// When the next replacement is allowed, if `spec.repair.maxPerHour` is reached.
@@ -380,7 +416,7 @@ pub(super) fn record_replacement(
     let number = operation.member;
     let is_volume_update = replacement_cause(facts, number)
         .is_some_and(|cause| cause.urgency == Urgency::VolumeMismatch);
-    let is_automatic = facts.is_voter(number)
+    let is_automatic = facts.full_members().contains(&number)
         && !is_volume_update
         && !facts.observed.members_to_replace.contains(&number);
     if operation.r#type == OperationType::Replace && is_automatic {
@@ -675,6 +711,9 @@ pub(super) fn report_lost_quorum(facts: &Facts<'_>) -> Option<Verdict> {
     // A replacement needs a quorum.
     if facts.observed.has_quorum() && facts.cluster_id.is_some() {
         return None;
+    }
+    if let Some(verdict) = report_moved_members(facts) {
+        return Some(verdict);
     }
     let former_voters = facts.members_with_run_record();
     if former_voters.len() > 1 && facts.cluster_id.is_some() {

@@ -40,9 +40,9 @@ use crate::{
 };
 
 use super::{
-    Facts, PodStep, RecordStep, SetStep, Step, Verdict, VolumeStep, create::new_record, deferred,
-    hex, origin::pending_bootstrap_source, quorum, stopped::stop_member, undo::current_undo,
-    version::refuse_version, wal,
+    Facts, PodStep, RecordStep, SetStep, Step, Verdict, VolumeStep, copies, create::new_record,
+    deferred, hex, origin::pending_bootstrap_source, quorum, stopped::stop_member,
+    undo::current_undo, version::refuse_version, wal,
 };
 
 /// The retirement reason on the PVCs of old members, if a safety backup of their data was taken before the restore.
@@ -51,6 +51,8 @@ pub(super) const RETIRED_BY_RESTORE: &str = "Restore";
 const DEFAULT_MAX_DOWNTIME: Duration = Duration::from_secs(900);
 /// An EtcdRestore that has not begun after this time fails. A forgotten one must not undo the writes of weeks.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(3600);
+/// An EtcdRestore that is created this soon after an adoption counts as one of the earlier cluster.
+const ADOPTION_GRACE: Duration = Duration::from_secs(60);
 /// The safety backup is skipped if the cluster has had no quorum for this long.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long clients wait for users and roles to be applied. Then they are served, although `Ready` stays false.
@@ -152,7 +154,13 @@ pub(super) fn switch_to_restored_member(
     status.operation = None;
     let report_step = restore.report_step(restore.progress().phase, &message);
     Some(Verdict::working(
-        deferred::first_not_deferred(facts, report_step.into_iter()).unwrap_or(step),
+        deferred::first_not_deferred(
+            facts,
+            report_step
+                .into_iter()
+                .chain(copies::list_completed_restores(facts).map(Step::from)),
+        )
+        .unwrap_or(step),
         "Restoring",
         message,
     ))
@@ -260,7 +268,18 @@ pub(super) fn find_staleness(facts: &Facts<'_>, request: &EtcdRestore) -> Option
     let created = request
         .creation_timestamp()
         .map_or(observed.now, |time| time.0);
-    let reason = if facts.cluster_id.is_none() || Some(created) <= observed.backups.created {
+    // A request may have waited for the adoption, or may have been applied together with the cluster.
+    let adopted_at = observed
+        .status
+        .condition(condition::CLUSTER_ID_CONSISTENT)
+        .filter(|_| observed.names.is_adopted());
+    let reason = if copies::is_copy(request) || copies::was_completed(facts, request) {
+        "this is a copy of an earlier EtcdRestore, and does not run again. To repeat that, create a new one with another name"
+    } else if adopted_at.is_some_and(|adopted| {
+        created <= saturating_add(adopted.last_transition_time.0, ADOPTION_GRACE)
+    }) {
+        "the cluster has just adopted its data, which may have been restored already. If not, create this again in a minute"
+    } else if facts.cluster_id.is_none() || Some(created) <= observed.backups.created {
         "the cluster did not exist yet: use spec.bootstrap.restore to create a cluster from a backup"
     } else if saturating_add(created, BEGIN_TIMEOUT) < observed.now {
         "the restore did not begin within an hour: create it again"
@@ -282,6 +301,8 @@ pub(super) fn find_obstacle(facts: &Facts<'_>) -> Option<String> {
         NO_BACKUP_MESSAGE
     } else if observed.spec.hibernated {
         "the cluster is hibernated: set spec.hibernated to false first"
+    } else if observed.original_namespace().is_some() {
+        "the volumes are from another namespace: follow the condition Stalled first"
     } else if is_recovering {
         "a quorum recovery is in progress: wait for it, or remove its annotation"
     } else {

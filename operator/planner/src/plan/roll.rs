@@ -11,6 +11,7 @@ use crds::{
     EtcdClusterStatus,
     status::{Halted, Operation, OperationType},
 };
+use succession::text::find_problem;
 
 use crate::{
     desired::TemplateId,
@@ -29,10 +30,12 @@ use super::{
     deferred,
     leadership::{node_of, transfer_leadership},
     leave::unneeded_leaving_member,
+    moved::moved_from,
     operation::{new_operation, run_operation},
     pod_problems::is_blocked_by_anti_affinity,
     quorum,
-    storage::volume_mismatch,
+    site::is_standby,
+    storage::{terminating_volumes, volume_mismatch},
     version,
 };
 
@@ -67,8 +70,15 @@ pub(super) fn needs_update(facts: &Facts<'_>, template: &TemplateId) -> bool {
     let is_restart_due = desired.restart.is_some() && template.restart != desired.restart;
     let names = &facts.observed.names;
     // Changes that come only from a newer operator wait for the next restart or a maintenance window.
-    let applies_operator_changes_now =
-        facts.observed.maintenance.open == Some(true) && template.full_hash != desired.full_hash;
+    let has_moved = || {
+        facts
+            .observed
+            .members
+            .values()
+            .any(|member| moved_from(member).is_some())
+    };
+    let applies_operator_changes_now = template.full_hash != desired.full_hash
+        && (facts.observed.maintenance.open == Some(true) || has_moved());
     template.spec_hash != desired.spec_hash
         || is_restart_due
         || applies_operator_changes_now
@@ -135,7 +145,7 @@ pub fn update_state(facts: &Facts<'_>) -> UpdateState {
     }
 
     let names = facts.names_of(outdated.iter().copied());
-    let voters: Vec<i64> = facts.voter_numbers().collect();
+    let voters = facts.full_members();
     if let Some(obstacle) = restart_obstacle(facts, &voters, &outdated) {
         return waiting_state("Updating", format!("the update of {names} waits{obstacle}"));
     }
@@ -194,6 +204,9 @@ fn restart_obstacle(facts: &Facts<'_>, voters: &[i64], outdated: &[i64]) -> Opti
         .any(|number| !facts.has_certificates(*number))
     {
         return Some(" until all of them have certificates".to_owned());
+    }
+    if terminating_volumes(facts).is_some() {
+        return Some(" until the data is on new volumes".to_owned());
     }
     if facts.has_corrupt_alarm() {
         return Some(" until all members have the same data".to_owned());
@@ -318,7 +331,7 @@ fn failed_after_update<'a>(
     let mut failed = members.filter(|(number, member)| {
         let has_failed =
             is_stuck(facts, *number, member) && !has_volume_or_node_failure(facts, *number, member);
-        has_failed && !outdated.contains(number) && facts.is_voter(*number)
+        has_failed && !outdated.contains(number) && facts.full_members().contains(number)
     });
     failed.next().filter(|_| !outdated.is_empty())
 }
@@ -330,7 +343,8 @@ fn stored_halt<'a>(facts: &Facts<'a>, outdated: &[i64]) -> Option<&'a Halted> {
     let desired = &facts.observed.template;
     let restart_requested = desired.restart.is_some() && desired.restart != halted.restart;
     let mut updated = facts
-        .voter_numbers()
+        .full_members()
+        .into_iter()
         .filter(|number| !outdated.contains(number));
     let is_halt_over =
         outdated.is_empty() || updated.any(|number| is_ready_and_caught_up(facts, number));
@@ -396,7 +410,7 @@ fn deferred_update(facts: &Facts<'_>, outdated: &[i64]) -> Option<UpdateState> {
 }
 
 /// The step that updates a member's StatefulSet to the current spec.
-fn update_stateful_set(member: i64, set: &ObservedStatefulSet) -> Step {
+pub(super) fn update_stateful_set(member: i64, set: &ObservedStatefulSet) -> Step {
     Step::Set(SetStep::ReplaceSet {
         member,
         set: set.preconditions.clone(),
@@ -407,6 +421,20 @@ fn update_stateful_set(member: i64, set: &ObservedStatefulSet) -> Step {
 fn is_ready_and_caught_up(facts: &Facts<'_>, number: i64) -> bool {
     let member = facts.observed.members.get(&number);
     let pod = member.and_then(|member| member.pod.as_ref());
+    if is_standby(facts) {
+        // If no member follows, the update may be the remedy. If only the outdated ones do, it is the cause.
+        let follows = |number: &i64| {
+            facts
+                .observed
+                .sites
+                .get(number)
+                .is_some_and(|site| find_problem(site).is_none())
+        };
+        let outdated = outdated_members(facts);
+        let is_worse =
+            !outdated.contains(&number) && !follows(&number) && outdated.iter().any(follows);
+        return pod.is_some_and(|pod| !pod.deleting) && facts.is_working(number) && !is_worse;
+    }
     let is_ready = pod.is_some_and(|pod| pod.ready && !pod.deleting);
     is_ready && facts.is_healthy(number) && facts.has_recent_log(number)
 }
@@ -421,7 +449,7 @@ fn unready_pod<'a>(
         .pod
         .as_ref()
         .filter(|pod| !pod.deleting && !pod.ready);
-    pod.filter(|_| !facts.is_healthy(number))
+    pod.filter(|_| !facts.is_working(number))
 }
 
 /// A message if Kubernetes creates no pod for a member: the API server accepted its StatefulSet, but refuses the pod.
@@ -574,7 +602,7 @@ pub(super) fn update_failed_members(
     let has_run_record = |member: &ObservedMember| {
         member
             .bootstrap_record()
-            .is_some_and(|record| record.action == Action::Run)
+            .is_some_and(|record| matches!(record.action, Action::Run | Action::Standby))
     };
 
     // Update one at a time, or a wrong spec would stop all members: the last updated one must respond first. Members
@@ -594,6 +622,7 @@ pub(super) fn update_failed_members(
     // The members to update now: they fail with an outdated spec, and nothing forbids their restart.
     let failing = members.filter(|(number, member)| {
         facts.has_certificates(**number)
+            && !member.holds_deleted_volume()
             && !is_node_unreachable(facts, **number, member)
             && !is_updated(**number, member)
             && is_failing(facts, **number, member)

@@ -218,14 +218,14 @@ pub(super) fn keep_role(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Op
     }
 
     let upkeep = members::stop_or_start(facts)
+        .or_else(|| storage::set_volume_owners(facts))
+        .or_else(|| storage::grow_volumes(facts))
+        .or_else(|| maintain_backups(facts))
         .or_else(|| {
             (role == SiteRole::Standby)
                 .then(|| members::maintain(facts, status))
                 .flatten()
-        })
-        .or_else(|| storage::set_volume_owners(facts))
-        .or_else(|| storage::grow_volumes(facts))
-        .or_else(|| maintain_backups(facts));
+        });
     Some(match upkeep {
         Some(upkeep) => Verdict {
             step: upkeep.step,

@@ -268,6 +268,8 @@ pub enum EtcdStep {
     },
     /// Compact the history before this revision.
     Compact(i64),
+    /// The same while there is no alarm.
+    CompactEarly(i64),
     /// Defragment a member, and record that on its PVC.
     Defragment {
         /// The member.
@@ -335,6 +337,7 @@ impl Step {
                 | Self::Set(SetStep::ReplaceSet { .. })
                 | Self::Etcd(EtcdStep::MoveLeader { .. })
                 | Self::Etcd(EtcdStep::Downgrade(_))
+                | Self::Etcd(EtcdStep::CompactEarly(_))
                 | Self::Certificates(_)
                 | Self::Relabel(_)
                 | Self::Backup(_)
@@ -382,6 +385,7 @@ impl Step {
             Self::Pod(PodStep::UnservePod { .. }) => "UnservePod",
             Self::Etcd(EtcdStep::MoveLeader { .. }) => "MoveLeader",
             Self::Etcd(EtcdStep::Compact(_)) => "Compact",
+            Self::Etcd(EtcdStep::CompactEarly(_)) => "CompactEarly",
             Self::Etcd(EtcdStep::Defragment { .. }) => "Defragment",
             Self::Etcd(EtcdStep::Disarm(_)) => "Disarm",
             Self::Etcd(EtcdStep::Downgrade(_)) => "Downgrade",

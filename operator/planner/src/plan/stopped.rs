@@ -120,7 +120,7 @@ fn fenced_but_needed(facts: &Facts<'_>) -> Vec<i64> {
 /// first. If it is overdue it is dropped, and is planned again when the members resume.
 fn hibernate(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
     let observed = facts.observed;
-    if !observed.spec.hibernated {
+    if !observed.should_hibernate() {
         return None;
     }
     let has_hibernation_begun = observed

@@ -6,12 +6,21 @@
 use std::time::Duration;
 
 use contract::room::Transfer;
-use crds::{cluster::RetainPolicy, quantity};
+use crds::{
+    cluster::{RepairMode, RetainPolicy},
+    quantity,
+};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-use crate::{message::ConditionReason, observed::member::Volume, time::saturating_add};
+use crate::{
+    message::ConditionReason,
+    observed::member::{ObservedMember, Volume},
+    time::saturating_add,
+};
 
-use super::{Facts, Step, Verdict, VolumeStep, WalStep, alarms::quota_too_small, deferred, wal};
+use super::{
+    Facts, Step, Verdict, VolumeStep, WalStep, alarms::quota_too_small, deferred, quorum, wal,
+};
 
 /// How long a volume expansion may take before it is reported as stalled.
 const EXPANSION_TIMEOUT: Duration = Duration::from_secs(600);
@@ -324,4 +333,37 @@ pub(super) fn volume_mismatch(facts: &Facts<'_>, number: i64) -> Option<String> 
     wal::layout_mismatch(facts, number, volume).or_else(|| {
         MemberPvc::of_member(facts, number, volume).find_map(|pvc| pvc.replacement_reason(facts))
     })
+}
+
+/// Reports that a majority depends on deleted volumes, which exist only as long as their pods do.
+pub(super) fn terminating_volumes(facts: &Facts<'_>) -> Option<ConditionReason> {
+    let observed = facts.observed;
+    let mut members = facts.full_members();
+    if members.is_empty() {
+        members = facts.members_with_run_record();
+    }
+    let is_terminating = |number: &i64| {
+        observed
+            .members
+            .get(number)
+            .is_some_and(ObservedMember::holds_deleted_volume)
+    };
+    let terminating: Vec<i64> = members.iter().copied().filter(is_terminating).collect();
+    let intact = members
+        .iter()
+        .filter(|number| !facts.has_lost_data(**number));
+    if observed.deleting || terminating.is_empty() || intact.count() >= quorum(members.len()) {
+        return None;
+    }
+    let rescue = if observed.spec.paused || observed.spec.repair.mode == RepairMode::Manual {
+        "To move the data to new volumes, set spec.repair.mode to Auto and spec.paused to false"
+    } else {
+        "The operator moves the data to new volumes"
+    };
+    let message = format!(
+        "the PVCs of {} are being deleted, and their data ends with their pods. Restart no pod or node, and stop whatever \
+         deletes PVCs. {rescue}",
+        facts.names_of(terminating)
+    );
+    Some(ConditionReason::new("VolumesTerminating", message))
 }

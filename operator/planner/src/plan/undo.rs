@@ -56,8 +56,7 @@ pub(super) fn run_undo(facts: &Facts<'_>) -> Option<Step> {
             Some(Err(error)) => in_phase(RestorePhase::Failed, error),
         },
         None if !request.is_pending() => {
-            let message =
-                "its pod was deleted, and may have written some keys: create the EtcdRestore again";
+            let message = "its pod was deleted, and may have written some keys: create an EtcdRestore with another name";
             in_phase(RestorePhase::Failed, message.to_owned())
         }
         None => {
@@ -105,7 +104,7 @@ fn final_status(undone: &Undone) -> EtcdRestoreStatus {
     }
     if *conflicts > 0 {
         message += &format!(
-            "; skipped {conflicts} that clients changed meanwhile. To overwrite those, create the EtcdRestore again"
+            "; skipped {conflicts} that clients changed meanwhile. To overwrite those, create an EtcdRestore with another name"
         );
     }
     EtcdRestoreStatus {

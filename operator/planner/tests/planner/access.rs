@@ -41,6 +41,7 @@ fn cluster_with_auth(auth: Value) -> Cluster {
             namespace: "prod".into(),
             cluster: "db".into(),
             uid: "u".into(),
+            label_uid: "u".into(),
             identity: "u".into(),
             uses_tls: true,
             accepts_tls_and_plaintext: false,
@@ -441,6 +442,7 @@ fn user_certificate_follows_ca_name_and_age() {
             LEAF_LIFETIME,
         );
         Some(ObservedSecret {
+            is_orphan: false,
             owners: vec![owner.to_owned()],
             certificate: Certificate::read(&issued.unwrap().certificate).pop(),
             trusted: trusted.to_owned(),

@@ -117,6 +117,7 @@ pub fn cluster_names() -> Names {
         namespace: "prod".into(),
         cluster: "db".into(),
         uid: "own".into(),
+        label_uid: "own".into(),
         identity: "own".into(),
         uses_tls: false,
         accepts_tls_and_plaintext: false,
@@ -280,6 +281,7 @@ fn inconsistent_member(random: &mut RandomBytes, number: i64) -> ObservedMember 
             deleting: random.one_in(8),
         }),
         volume: random.maybe(|random| Volume {
+            moved_from: None,
             preconditions: random_object_version(random, "volume"),
             cluster_id: random.maybe(|random| format!("{:x}", random_cluster_id(random))),
             owned: random.rarely(),

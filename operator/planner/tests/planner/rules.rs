@@ -20,7 +20,7 @@ use planner::{
         member::{ObservedMember, ObservedStatefulSet, Volume},
         pod::{DATA_LOST, DISK_FAILED, ObservedPod},
     },
-    plan::{AT_REST, Facts, RULES, Step, Verdict, plan},
+    plan::{AT_REST, EtcdStep, Facts, RULES, Step, Verdict, plan},
     versions::Release,
 };
 use serde_json::{from_value, json};
@@ -124,6 +124,13 @@ fn pod_mut(observed: &mut Observed, number: i64) -> &mut ObservedPod {
 fn response_mut(observed: &mut Observed, number: i64) -> &mut StatusReport {
     let report = member_mut(observed, number).response.as_mut().unwrap();
     report.as_mut().unwrap()
+}
+
+fn outgrow_noted_revision(observed: &mut Observed) {
+    let leader = response_mut(observed, LEADER);
+    (leader.revision, leader.db_in_use, leader.db_quota) = (9, GIB, 2 * GIB);
+    observed.status.next_compaction = from_value(json!({ "revision": 5, "atBytes": GIB })).unwrap();
+    observed.compacted = Some(false);
 }
 
 /// Makes a member fail: its server does not answer, and its pod has not been ready for ten minutes.
@@ -468,6 +475,20 @@ const TABLES: &[TruthTable] = &[
                     annotate(observed, ADOPT, "old");
                 },
                 step("AdoptVolume").reconciling("Adopting"),
+            ),
+        ],
+    },
+    TruthTable {
+        rule: "StopMovedMembers",
+        rows: &[
+            (no_change, NO_DECISION),
+            (
+                |observed| {
+                    (0..3).for_each(|number| {
+                        volume_mut(observed, number).moved_from = Some("old".into())
+                    })
+                },
+                step("ScaleSet").reconciling("Stopping"),
             ),
         ],
     },
@@ -1037,6 +1058,27 @@ const TABLES: &[TruthTable] = &[
                     observed.is_hashing = true;
                 },
                 step("Wait").reconciling("ComparingKeys"),
+            ),
+        ],
+    },
+    TruthTable {
+        rule: "CompactEarly",
+        rows: &[
+            (no_change, NO_DECISION),
+            (outgrow_noted_revision, step("CompactEarly")),
+            (
+                |observed| {
+                    outgrow_noted_revision(observed);
+                    observed.spec.repair.early_compaction = Some(false);
+                },
+                NO_DECISION,
+            ),
+            (
+                |observed| {
+                    outgrow_noted_revision(observed);
+                    observed.spec.repair.mode = RepairMode::Manual;
+                },
+                NO_DECISION,
             ),
         ],
     },
@@ -1649,4 +1691,42 @@ fn tables_start_from_idle_cluster() {
         .filter_map(ObservedMember::bootstrap_record)
         .filter(|record| record.action == Action::Run);
     assert_eq!(running.count(), 3);
+}
+
+/// Each revision is one byte of history. Between two reconciliations, up to a quarter of the room is written.
+#[test]
+fn hundred_quotas_of_writes_never_fill_the_quota() {
+    const QUOTA: i64 = 100_000;
+    for (live, burst) in [
+        (0, 25_000),
+        (24_000, 7_000),
+        (60_000, 10_000),
+        (90_000, 2_000),
+    ] {
+        let (mut observed, mut compacted) = (idle_cluster(), 0);
+        for revision in (0..100 * QUOTA).step_by(burst) {
+            loop {
+                let used = live + revision - compacted;
+                assert!(used < QUOTA, "{live} {burst}: full at {revision}");
+                let leader = response_mut(&mut observed, LEADER);
+                (leader.revision, leader.db_in_use, leader.db_quota) =
+                    (revision, used.unsigned_abs(), QUOTA.unsigned_abs());
+                let next = observed.status.next_compaction.as_ref();
+                observed.compacted = next.map(|next| next.revision <= compacted);
+
+                let planned = plan(&observed);
+                if planned.status != observed.status {
+                    observed.status = planned.status;
+                } else if let Step::Etcd(EtcdStep::CompactEarly(before)) = planned.step {
+                    assert!(
+                        revision - before >= (QUOTA - live) / 8,
+                        "watchers keep too little history"
+                    );
+                    compacted = before;
+                } else {
+                    break;
+                }
+            }
+        }
+    }
 }

@@ -1,10 +1,12 @@
 //! Reads the settings of an etcd from its StatefulSet, and proposes the EtcdCluster that replaces it.
 
 use anyhow::{Context as _, Result, bail, ensure};
-use crds::{cluster::Storage, migration::SourceService, quantity};
+use contract::room::{Transfer, min_disk_bytes};
+use crds::{migration::SourceService, quantity};
 use k8s_openapi::api::{
     apps::v1::{StatefulSet, StatefulSetSpec},
     core::v1::{Container, KeyToPath, PodSpec, Service},
+    networking::v1::NetworkPolicy,
 };
 use kube::ResourceExt;
 use planner::{
@@ -13,6 +15,7 @@ use planner::{
 };
 use serde_json::{Value, json};
 
+use super::protection::Pods;
 use crate::cli::MigrateArgs;
 
 /// The entries of the Secret with the copied credentials.
@@ -20,6 +23,8 @@ pub const PASSWORD_ENTRY: &str = "password";
 const JWT_KEY_ENTRY: &str = "jwt-key";
 /// The most members that an EtcdCluster has.
 const MAX_REPLICAS: i32 = 9;
+const GIB: u64 = 1 << 30;
+const DEFAULT_QUOTA: u64 = 2 * GIB;
 /// etcd's numeric flags that the spec has, with their fields.
 const NUMERIC_FLAGS: [(&str, &str); 5] = [
     ("quota-backend-bytes", "quotaBackendBytes"),
@@ -158,6 +163,16 @@ impl<'a> Etcd<'a> {
         }
     }
 
+    fn client_port(&self) -> i32 {
+        let scheme = if self.uses_tls() { "https" } else { "http" };
+        let listen_urls = self.flag("listen-client-urls").unwrap_or_default();
+        let port = listen_urls
+            .split(',')
+            .filter(|url| url.starts_with(scheme))
+            .find_map(|url| url.rsplit(':').next()?.parse().ok());
+        port.unwrap_or(CLIENT_PORT)
+    }
+
     /// The client URL of each pod. Their names end as those that members advertise, which their certificates have.
     fn endpoints(&self, set: &StatefulSet, spec: &StatefulSetSpec) -> Result<Vec<String>> {
         let service = spec
@@ -165,12 +180,7 @@ impl<'a> Etcd<'a> {
             .as_ref()
             .context("the StatefulSet has no serviceName, so its pods have no names")?;
         let scheme = if self.uses_tls() { "https" } else { "http" };
-        let listen_urls = self.flag("listen-client-urls").unwrap_or_default();
-        let port = listen_urls
-            .split(',')
-            .filter(|url| url.starts_with(scheme))
-            .find_map(|url| url.rsplit(':').next()?.parse().ok());
-        let port: i32 = port.unwrap_or(CLIENT_PORT);
+        let port = self.client_port();
         let advertised = self.flag("advertise-client-urls").unwrap_or_default();
         let domain = advertised
             .split_once(".svc.")
@@ -224,7 +234,10 @@ impl<'a> Etcd<'a> {
             };
         }
 
-        let has_config_file = self.flag("config-file").is_some();
+        // Bitnami's image reads a file in this folder without a flag.
+        let mut mounts = self.container.volume_mounts.iter().flatten();
+        let has_config_file = self.flag("config-file").is_some()
+            || mounts.any(|mount| mount.mount_path.contains("/etcd/conf"));
         if has_config_file
             || self
                 .container
@@ -321,8 +334,8 @@ impl<'a> Etcd<'a> {
     }
 }
 
-/// `spec.storage`: the source's class, and its size unless the default is larger.
-fn storage(spec: &StatefulSetSpec) -> Value {
+/// `spec.storage`: the source's class, and its size unless the quota needs more.
+fn storage(spec: &StatefulSetSpec, quota: Option<String>) -> Value {
     let claims = spec
         .volume_claim_templates
         .iter()
@@ -339,10 +352,14 @@ fn storage(spec: &StatefulSetSpec) -> Value {
                 .get("storage")?,
         ))
     });
-    let default_size = Storage::default().size;
-    let mut storage = json!({ "size": default_size });
+    let quota = quota
+        .and_then(|bytes| bytes.parse().ok())
+        .unwrap_or(0)
+        .max(DEFAULT_QUOTA);
+    let needed_gib = min_disk_bytes(quota, Transfer::EngineFiles).div_ceil(GIB);
+    let mut storage = json!({ "size": format!("{needed_gib}Gi") });
     if let Some((claim, size)) = claims.max_by_key(|(_, size)| quantity::bytes(size)) {
-        if quantity::bytes(size) > quantity::bytes(&default_size) {
+        if quantity::bytes(size) > Some(needed_gib.saturating_mul(GIB)) {
             storage["size"] = json!(size);
         }
         if let Some(class) = claim
@@ -385,7 +402,12 @@ fn find_services(spec: &StatefulSetSpec, services: &[Service]) -> Vec<SourceServ
 
 /// # Errors
 /// The StatefulSet cannot be migrated with these arguments.
-pub fn propose(args: &MigrateArgs, set: &StatefulSet, services: &[Service]) -> Result<Proposal> {
+pub fn propose(
+    args: &MigrateArgs,
+    set: &StatefulSet,
+    services: &[Service],
+    policies: &[NetworkPolicy],
+) -> Result<Proposal> {
     let name = &args.target.cluster;
     let set_name = set.name_any();
     ensure!(
@@ -412,7 +434,7 @@ pub fn propose(args: &MigrateArgs, set: &StatefulSet, services: &[Service]) -> R
         // The next odd number.
         "replicas": (replicas | 1).min(MAX_REPLICAS),
         "etcd": etcd.settings(&mut notes),
-        "storage": storage(set_spec),
+        "storage": storage(set_spec, etcd.flag("quota-backend-bytes")),
         "bootstrap": { "migrate": {
             "endpoints": etcd.endpoints(set, set_spec)?, "statefulSet": set_name, "services": service_names,
         } },
@@ -421,14 +443,26 @@ pub fn propose(args: &MigrateArgs, set: &StatefulSet, services: &[Service]) -> R
     if let Some(auth) = etcd.auth(args, &mut credentials)? {
         spec["auth"] = auth;
     }
-    for (field, value) in [
-        ("nodeSelector", json!(etcd.pod.node_selector)),
-        ("tolerations", json!(etcd.pod.tolerations)),
-    ] {
-        if !value.is_null() {
-            spec["pod"][field] = value;
-        }
+    let pods = Pods {
+        spec: etcd.pod,
+        container: etcd.container,
+        labels: set_spec
+            .template
+            .metadata
+            .clone()
+            .and_then(|metadata| metadata.labels)
+            .unwrap_or_default(),
+        client_port: etcd.client_port(),
+        successor: name,
+    };
+    spec["pod"] = pods.settings();
+    if let Some(clients) = pods.allowed_clients(policies, &mut notes) {
+        spec["networkPolicy"]["clientFrom"] = clients;
     }
+    if let Some(class) = spec["storage"]["storageClassName"].as_str() {
+        notes.push(format!("if the StorageClass {class} comes with the source's chart, as Mayastor's does, keep it or set another one"));
+    }
+    notes.push("snapshots of the source's chart end with it: set spec.backup".to_owned());
 
     let manifest = json!({
         "apiVersion": format!("{}/{}", crds::GROUP, crds::VERSION),
@@ -474,7 +508,7 @@ mod tests {
             service("metrics", "etcd", 9090),
             service("other", "x", 2379),
         ];
-        propose(&args, &set.unwrap(), &services)
+        propose(&args, &set.unwrap(), &services, &[])
     }
 
     #[test]
@@ -518,6 +552,7 @@ mod tests {
         );
         let spec = &proposal.manifest["spec"];
         assert_eq!(spec["replicas"], 3);
+        assert_eq!(spec["storage"]["size"], "17Gi");
         assert_eq!(
             spec["etcd"],
             json!({ "quotaBackendBytes": "4294967296", "autoCompaction": { "revisions": 1000 } })

@@ -4,6 +4,7 @@ use crds::{
     EtcdClusterStatus,
     status::{OperationType, condition},
 };
+use jiff::SignedDuration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
 use crate::{
@@ -26,6 +27,16 @@ use super::{are_all_ready, cluster_id_mismatches, is_available, no_quorum_messag
 
 /// The condition message of a hibernated cluster.
 const HIBERNATED: &str = "spec.hibernated is true: no member runs, and their volumes are kept";
+
+/// The reasons of waits without a timeout of their own, and when they count as stalled.
+const OPEN_WAITS: [&str; 5] = [
+    "AwaitingRemoval",
+    "MembersNotReady",
+    "NoQuorum",
+    "NotFollowing",
+    "RequestFailed",
+];
+const MAX_WAIT: SignedDuration = SignedDuration::from_hours(1);
 
 /// Whether a condition is true, and why.
 type ConditionState = (bool, ConditionReason);
@@ -69,7 +80,11 @@ pub(super) fn build_conditions(
         .or(verdict.working.as_ref())
         .or((!is_updated).then_some(&update_reason))
         .or(pending_access_reason.as_ref());
-    let stalled = verdict.stalled.clone().or_else(|| name_conflict(facts));
+    let stalled = verdict
+        .stalled
+        .clone()
+        .or_else(|| name_conflict(facts))
+        .or_else(|| overdue_wait(facts, verdict));
     let is_hibernating = is_hibernated(facts) && verdict.stalled.is_none();
     let ready_summary = format!(
         "{} of {} members are ready",
@@ -127,6 +142,33 @@ fn name_conflict(facts: &Facts<'_>) -> Option<ConditionReason> {
     let failure = facts.observed.failure.as_ref()?;
     (failure.reason == "NameConflict")
         .then(|| ConditionReason::new("NameConflict", &failure.message))
+}
+
+/// A wait that the operator cannot end, once it has lasted too long.
+fn overdue_wait(facts: &Facts<'_>, verdict: &Verdict) -> Option<ConditionReason> {
+    let observed = facts.observed;
+    let wait = verdict
+        .working
+        .as_ref()
+        .filter(|wait| OPEN_WAITS.contains(&wait.reason))?;
+    // Ready alone is also false during a long update, and the other alone during a hibernation.
+    let is_overdue = [condition::READY, condition::ALL_MEMBERS_READY]
+        .into_iter()
+        .all(|name| {
+            observed.status.condition(name).is_some_and(|found| {
+                found.status == "False"
+                    && observed.now.duration_since(found.last_transition_time.0) > MAX_WAIT
+            })
+        });
+    is_overdue.then(|| {
+        ConditionReason::new(
+            "NoProgress",
+            format!(
+                "the cluster has not been ready for an hour, and the operator can only wait: {}",
+                wait.message
+            ),
+        )
+    })
 }
 
 fn ready_condition(

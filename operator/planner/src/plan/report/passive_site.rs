@@ -56,21 +56,6 @@ pub(super) fn correct(facts: &Facts<'_>, verdict: &Verdict, status: &mut EtcdClu
         } else {
             "MembersNotReady"
         };
-        let mut pods = observed
-            .members
-            .values()
-            .filter_map(|member| member.pod.as_ref());
-        let (is_updated, update) = if pods.all(|pod| pod.template == observed.template) {
-            (
-                true,
-                ConditionReason::new("AllMembersUpdated", "all members run with the current spec"),
-            )
-        } else {
-            (
-                false,
-                ConditionReason::new("Updating", "members are restarted one by one"),
-            )
-        };
         states.extend([
             (
                 condition::ALL_MEMBERS_READY,
@@ -87,7 +72,6 @@ pub(super) fn correct(facts: &Facts<'_>, verdict: &Verdict, status: &mut EtcdClu
                 true,
                 ConditionReason::new("Standby", "a standby has no alarms of its own"),
             ),
-            (condition::MEMBERS_UPDATED, is_updated, update),
         ]);
     }
     if !is_hibernated(facts) {
@@ -121,11 +105,12 @@ pub(super) fn correct(facts: &Facts<'_>, verdict: &Verdict, status: &mut EtcdClu
 fn correct_members(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
     let observed = facts.observed;
     for member in &mut status.members {
-        (member.role, member.member_id, member.down_since) = (Role::None, None, None);
+        (member.role, member.member_id) = (Role::None, None);
         let number = observed.names.parse_member_name(&member.name);
         let Some(site) = number.and_then(|number| observed.sites.get(&number)) else {
             continue;
         };
+        member.down_since = None;
         member.message =
             find_problem(site).map(|problem| truncate_message(normalize_message(&problem)));
         member.phase = match member.message {
@@ -140,7 +125,11 @@ fn correct_members(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
         .iter()
         .filter(|member| member.phase == MemberPhase::Ready);
     status.ready_replicas = i32::try_from(ready.count()).unwrap_or(i32::MAX);
-    status.replicas = i32::try_from(observed.members.len()).unwrap_or(i32::MAX);
+    let existing = observed
+        .members
+        .keys()
+        .filter(|number| facts.has_objects(**number));
+    status.replicas = i32::try_from(existing.count()).unwrap_or(i32::MAX);
     status.ready = Some(format!(
         "{}/{}",
         status.ready_replicas, observed.spec.replicas

@@ -1,0 +1,103 @@
+//! Copies of one-time requests. A backup tool restores an object without its status, and Git applies it again.
+//!
+//! Each request gets its own UID as an annotation, which a copy keeps. A manifest has no such annotation, so the cluster
+//! also lists the restores that it has completed.
+
+use crds::{EtcdRestore, requests::RestorePhase};
+use kube::ResourceExt;
+use serde_json::json;
+
+use super::Facts;
+use crate::{
+    backup::{Request, Step, scheduled_base_name},
+    desired::hash,
+    metadata::ObjectVersion,
+    names::{COMPLETED_RESTORES, REQUEST_UID},
+};
+
+/// Velero's label on all that it restores, also on objects from before the annotation existed.
+const VELERO_RESTORE: &str = "velero.io/restore-name";
+/// The cluster lists this many restores.
+const MAX_LISTED: usize = 100;
+
+pub(super) fn is_copy(request: &impl Request) -> bool {
+    let original = request.annotations().get(REQUEST_UID);
+    original.is_some_and(|uid| Some(uid) != request.meta().uid.as_ref())
+        || request.labels().contains_key(VELERO_RESTORE)
+}
+
+pub(super) fn was_completed(facts: &Facts<'_>, request: &EtcdRestore) -> bool {
+    listed(facts).contains(&fingerprint(request).as_str())
+}
+
+pub(super) fn mark_request(facts: &Facts<'_>) -> Option<Step> {
+    fn if_unmarked(request: &impl Request) -> Option<(String, ObjectVersion)> {
+        (!request.annotations().contains_key(REQUEST_UID))
+            .then(|| (request.name_any(), ObjectVersion::of(request.meta())))
+    }
+    let backups = &facts.observed.backups;
+    if let Some((name, version)) = backups.restores.iter().find_map(if_unmarked) {
+        return Some(Step::MarkRestore(name, version));
+    }
+    let mut on_demand = backups
+        .requests
+        .iter()
+        .filter(|request| scheduled_base_name(request).is_none());
+    on_demand
+        .find_map(if_unmarked)
+        .map(|(name, version)| Step::MarkBackup(name, version))
+}
+
+pub(super) fn list_completed_restores(facts: &Facts<'_>) -> Option<Step> {
+    let newest_first = facts.observed.backups.restores.iter().rev();
+    let completed = newest_first.filter(|request| may_have_written(request));
+    let completed: Vec<String> = completed.take(MAX_LISTED).map(fingerprint).collect();
+    let listed = listed(facts);
+    if completed
+        .iter()
+        .all(|entry| listed.contains(&entry.as_str()))
+    {
+        return None;
+    }
+
+    let deleted = listed
+        .into_iter()
+        .filter(|entry| completed.iter().all(|other| other != entry));
+    let all: Vec<&str> = completed
+        .iter()
+        .map(String::as_str)
+        .chain(deleted)
+        .take(MAX_LISTED)
+        .collect();
+    Some(Step::ListRestores(all.join(",")))
+}
+
+/// True before the request ends, because a hook may delete it at once. An undo can fail after most of its writes.
+fn may_have_written(request: &EtcdRestore) -> bool {
+    match request.phase() {
+        RestorePhase::CuttingOver | RestorePhase::Completed => true,
+        RestorePhase::Restoring => request.spec.undo.is_some(),
+        _ => {
+            is_copy(request)
+                || request
+                    .status
+                    .as_ref()
+                    .is_some_and(|status| status.previous_revision.is_some())
+        }
+    }
+}
+
+fn listed<'a>(facts: &Facts<'a>) -> Vec<&'a str> {
+    let list = facts.observed.annotations.get(COMPLETED_RESTORES);
+    list.into_iter().flat_map(|list| list.split(',')).collect()
+}
+
+/// Only of what is restored, so that a new field with a default changes none.
+fn fingerprint(request: &EtcdRestore) -> String {
+    let spec = &request.spec;
+    let undo = spec
+        .undo
+        .as_ref()
+        .map(|undo| json!([undo.prefix, undo.to, undo.only_missing, undo.leases]));
+    hash(&json!([request.name_any(), spec.to, spec.backup, undo]))
+}

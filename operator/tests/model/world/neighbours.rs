@@ -1,0 +1,73 @@
+//! What other tools do to the objects of a cluster: Argo CD, Velero, and a deletion that leaves orphans.
+
+use planner::names::{ADOPT, CLUSTER_UID};
+use serde_json::{Value, json};
+
+use crate::model::{
+    CLUSTER_NAME,
+    world::{NAMESPACE, World, string_of},
+};
+
+impl World {
+    /// Fails the test if Argo CD, tracking by label, would delete a PVC or a Secret now.
+    pub fn prune(&mut self) {
+        for plural in ["persistentvolumeclaims", "secrets"] {
+            for object in self.store.list_objects(plural) {
+                let metadata = &object["metadata"];
+                let options =
+                    string_of(&metadata["annotations"]["argocd.argoproj.io/sync-options"]);
+                if metadata["labels"]["app.kubernetes.io/instance"] == CLUSTER_NAME
+                    && metadata["ownerReferences"][0].is_null()
+                    && !options.contains("Prune=false")
+                {
+                    self.record_violation(format!("{plural} {} would be pruned", metadata["name"]));
+                }
+            }
+        }
+    }
+
+    /// Deletes the EtcdCluster with `--cascade=orphan`, and creates it from its manifest.
+    pub fn orphan_and_recreate(&mut self) {
+        let cluster = json!(self.cluster(CLUSTER_NAME).unwrap());
+        self.store.remove("etcdclusters", CLUSTER_NAME);
+        for ((plural, namespace, name), object) in self.store.objects.clone() {
+            if object["metadata"]["ownerReferences"][0]["uid"] == cluster["metadata"]["uid"] {
+                self.store.change(&plural, &namespace, &name, |object| {
+                    remove(&mut object["metadata"], "ownerReferences")
+                });
+            }
+        }
+        let manifest = json!({ "metadata": { "name": CLUSTER_NAME }, "spec": cluster["spec"] });
+        self.store.create("etcdclusters", NAMESPACE, manifest);
+    }
+
+    /// Replaces each object with a copy that has a new UID, and neither owner nor status. Volumes keep their data.
+    pub fn export_and_import(&mut self) {
+        self.delete_all_pods();
+        for ((plural, namespace, name), object) in self.store.objects.clone() {
+            if namespace != NAMESPACE || ["events", "pods"].contains(&plural.as_str()) {
+                continue;
+            }
+            let mut copy = object.as_ref().clone();
+            remove(&mut copy, "status");
+            remove(&mut copy["metadata"], "ownerReferences");
+            self.store.remove(&plural, &name);
+            let (_, created) = self.store.create(&plural, NAMESPACE, copy);
+            if let Some(disk) = self.disks.remove(&string_of(&object["metadata"]["uid"])) {
+                self.disks
+                    .insert(string_of(&created["metadata"]["uid"]), disk);
+            }
+        }
+    }
+
+    /// Adopts the objects of the earlier cluster. No new CA is allowed for that.
+    pub fn adopt_objects(&mut self) {
+        let service = self.store.get("services", NAMESPACE, "db-peer").unwrap();
+        let uid = service["metadata"]["labels"][CLUSTER_UID].clone();
+        self.edit_cluster(|cluster| cluster["metadata"]["annotations"][ADOPT] = uid);
+    }
+}
+
+fn remove(object: &mut Value, field: &str) {
+    object.as_object_mut().unwrap().remove(field);
+}
