@@ -131,6 +131,9 @@ pub struct EtcdClusterStatus {
     /// Whether a new leader continues the remaining time of leases. It is set at creation, from operator 0.2.5 on.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lease_checkpoints: bool,
+    /// The last value of the annotation cairn.dev/completed-restores, which is lost when the object is replaced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub completed_restores: Option<String>,
     /// The history that the operator compacts if the database keeps growing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_compaction: Option<NextCompaction>,

@@ -4306,6 +4306,12 @@ spec:
                   change it. A member that reports another ID does not belong to this cluster.
                 nullable: true
                 type: string
+              completedRestores:
+                description: >-
+                  The last value of the annotation cairn.dev/completed-restores, which is lost
+                  when the object is replaced.
+                nullable: true
+                type: string
               conditions:
                 description: Conditions of the cluster.
                 items:

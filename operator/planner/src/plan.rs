@@ -379,6 +379,7 @@ fn record_known_state(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
     if status.tls.is_some() || is_tls_mode_known(facts) {
         status.tls = Some(tls_status(facts));
     }
+    status.completed_restores = copies::stored_list(facts).cloned();
     record_recovery_state(facts, status);
     record_halt(facts, status);
     site::record_role(facts, status);

@@ -230,7 +230,7 @@ async fn hash_and_check_secrets(
     let api: Api<Secret> = Api::namespaced(client.clone(), &names.namespace);
     let bucket = Bucket::of_backup(backup);
     // The hash is public, so the cluster's UID is added as a salt.
-    let mut contents = vec![json!(names.uid)];
+    let mut contents = vec![json!(names.label_uid)];
     contents.extend(root_password.map(|password| json!(password.0)));
     let mut missing_message = None;
     // (reference to a Secret, the entries that it must have)

@@ -1,7 +1,7 @@
 //! Whatever another tool does to the objects, no data is lost, and a one-time request runs once.
 
 use crds::{cluster::RepairMode, status::condition};
-use planner::names::{ADOPT, NAMESPACE_ANNOTATION, RECOVER};
+use planner::names::{ADOPT, COMPLETED_RESTORES, NAMESPACE_ANNOTATION, RECOVER};
 use serde_json::{Value, json};
 
 use crate::model::{
@@ -88,7 +88,15 @@ fn restored_namespace_keeps_its_cas_and_repeats_no_request() {
             REQUEST_BACKUP.then_continue(),
             request.clone().then_wait_for(RESTORE_COMPLETED),
             WAIT_UNTIL_SETTLED,
-            // Git applies the manifest again.
+            // A hook deletes the request, and Git replaces the cluster and applies the request again.
+            Action::ChangeWorld(|world| {
+                world
+                    .store
+                    .objects
+                    .retain(|(plural, ..), _| plural != "etcdrestores")
+            })
+            .then_continue(),
+            Action::RemoveAnnotation(COMPLETED_RESTORES).then_continue(),
             request.clone().then_wait_for(RESTORE_FAILED),
             IMPORT,
             PRUNE,
@@ -139,6 +147,19 @@ fn data_leaves_deleted_volumes_before_any_pod_stops() {
         Action::EditSpec(|spec| spec.hibernated = false).then_wait_for(Expect::Ready),
     ];
     assert_eq!(member_names_after(&scenario), ["db-3", "db-4", "db-5"]);
+}
+
+#[test]
+fn deleted_archive_is_reported_and_its_pod_is_not_updated() {
+    let is_reported = Expect::Predicate(|world| {
+        world.condition(condition::BACKUP_HEALTHY).reason == "ArchiveTerminating"
+    });
+    let steps = vec![
+        Action::DeletePvc("db-backup").then_wait_for(is_reported),
+        Action::EditSpec(|spec| spec.pod.priority_class_name = Some("high".into())).then_continue(),
+        Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_wait_for(is_reported),
+    ];
+    run_scenario(&scenario_with_backups(backup_spec_with_replicas(1), steps));
 }
 
 #[test]

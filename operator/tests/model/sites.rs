@@ -253,7 +253,9 @@ fn standby_holds_deleted_volumes_until_it_has_another_copy() {
     let steps = vec![
         Action::ChangeWorld(|world| world.block_pod_start("db-3")).then_continue(),
         DELETE_ALL_PVCS.then_continue(),
+        Action::SetAnnotation(planner::names::FENCE, "db-0").then_continue(),
         at_length(Expect::Stalled("VolumesTerminating")),
+        Action::RemoveAnnotation(planner::names::FENCE).then_continue(),
         Action::ChangeWorld(|world| {
             assert_eq!(world.store.list_objects("persistentvolumeclaims").len(), 4);
             world.unblock_pod_starts();

@@ -621,7 +621,10 @@ pub fn wal_pvc_of(pod: &Value) -> Option<String> {
     Some(string_of(&wal["persistentVolumeClaim"]["claimName"]))
 }
 
-/// The PVCs of a pod's member.
-pub fn pvcs_of(pod: &Value) -> impl Iterator<Item = String> + use<> {
-    std::iter::once(data_pvc_of(pod)).chain(wal_pvc_of(pod))
+/// The PVCs that a pod mounts.
+pub fn pvcs_of(pod: &Value) -> impl Iterator<Item = String> {
+    let volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
+    volumes
+        .filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str())
+        .map(str::to_owned)
 }

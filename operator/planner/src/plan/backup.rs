@@ -147,6 +147,12 @@ fn maintain_volume(facts: &Facts<'_>) -> Option<BackupStep> {
         .then(|| BackupStep::ExpandArchiveVolume(volume.preconditions.clone()))
 }
 
+/// Whether the archive's PVC is deleted, and would go with the archiver's pod.
+pub(super) fn is_archive_terminating(facts: &Facts<'_>) -> bool {
+    let volume = facts.observed.backups.volume.as_ref();
+    volume.is_some_and(|volume| volume.deleting)
+}
+
 /// Whether everything exists that a pod needs to write to the archive.
 pub(super) fn can_write_archive(facts: &Facts<'_>) -> bool {
     let observed = facts.observed;
@@ -171,6 +177,7 @@ fn maintain_archiver(facts: &Facts<'_>) -> Option<BackupStep> {
             Some(BackupStep::DeleteArchiver(deployment))
         }
         (_, Some((_, is_up_to_date))) if *is_up_to_date => None,
+        (_, Some(_)) if is_archive_terminating(facts) => None,
         // In hibernation the archiver stops after the members, so that it archives their last entries.
         _ if observed.spec.hibernated
             && observed.members.values().any(|member| member.pod.is_some()) =>

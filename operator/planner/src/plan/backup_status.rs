@@ -143,6 +143,14 @@ pub fn has_window_shrunk(before: &BackupStatus, after: &BackupStatus) -> bool {
 /// The condition BackupHealthy: whether it is true, and its reason. `None` without `spec.backup`.
 pub fn backup_condition(facts: &Facts<'_>) -> Option<(bool, ConditionReason)> {
     facts.observed.spec.backup.as_ref()?;
+    if super::backup::is_archive_terminating(facts) {
+        let message = format!(
+            "the PVC {} is being deleted, and all backups end with the archiver's pod. To keep them, set the reclaim \
+             policy of its PersistentVolume to Retain. Then delete that pod, and a new archive begins",
+            facts.observed.names.archiver()
+        );
+        return Some((false, ConditionReason::new("ArchiveTerminating", message)));
+    }
     Some(match find_problem(facts) {
         _ if super::site::is_standby(facts) => (
             true,

@@ -330,6 +330,16 @@ fn renewal_urgency(
         let is_current = certificate.issuer == issuer.name
             && certificate.hosts
                 == subject_alt_names(&observed.names, number, side, domain, extra_sans);
+        // With the names of another namespace, no member would become healthy.
+        if !is_current
+            && observed
+                .members
+                .get(&number)
+                .and_then(super::moved::moved_from)
+                .is_some()
+        {
+            return Some(Urgency::Now);
+        }
         urgency_by_age().or((!is_current).then_some(Urgency::Soon))
     };
     Side::ALL.into_iter().filter_map(urgency_of).max()

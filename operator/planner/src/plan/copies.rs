@@ -53,9 +53,12 @@ pub(super) fn list_completed_restores(facts: &Facts<'_>) -> Option<Step> {
     let completed = newest_first.filter(|request| may_have_written(request));
     let completed: Vec<String> = completed.take(MAX_LISTED).map(fingerprint).collect();
     let listed = listed(facts);
-    if completed
-        .iter()
-        .all(|entry| listed.contains(&entry.as_str()))
+    let is_annotated =
+        listed.is_empty() || facts.observed.annotations.contains_key(COMPLETED_RESTORES);
+    if is_annotated
+        && completed
+            .iter()
+            .all(|entry| listed.contains(&entry.as_str()))
     {
         return None;
     }
@@ -87,9 +90,20 @@ fn may_have_written(request: &EtcdRestore) -> bool {
     }
 }
 
+/// The annotation outlasts a backup tool, and the status a `kubectl replace`.
+pub(super) fn stored_list<'a>(facts: &Facts<'a>) -> Option<&'a String> {
+    let observed = facts.observed;
+    observed
+        .annotations
+        .get(COMPLETED_RESTORES)
+        .or(observed.status.completed_restores.as_ref())
+}
+
 fn listed<'a>(facts: &Facts<'a>) -> Vec<&'a str> {
-    let list = facts.observed.annotations.get(COMPLETED_RESTORES);
-    list.into_iter().flat_map(|list| list.split(',')).collect()
+    stored_list(facts)
+        .into_iter()
+        .flat_map(|list| list.split(','))
+        .collect()
 }
 
 /// Only of what is restored, so that a new field with a default changes none.

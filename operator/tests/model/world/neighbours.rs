@@ -53,9 +53,15 @@ impl World {
             remove(&mut copy["metadata"], "ownerReferences");
             self.store.remove(&plural, &name);
             let (_, created) = self.store.create(&plural, NAMESPACE, copy);
-            if let Some(disk) = self.disks.remove(&string_of(&object["metadata"]["uid"])) {
-                self.disks
-                    .insert(string_of(&created["metadata"]["uid"]), disk);
+            let (old, new) = (
+                string_of(&object["metadata"]["uid"]),
+                string_of(&created["metadata"]["uid"]),
+            );
+            let wals = self.disks.values_mut().filter_map(|disk| disk.wal.as_mut());
+            wals.filter(|wal| **wal == old)
+                .for_each(|wal| wal.clone_from(&new));
+            if let Some(disk) = self.disks.remove(&old) {
+                self.disks.insert(new, disk);
             }
         }
     }

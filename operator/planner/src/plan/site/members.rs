@@ -60,6 +60,9 @@ pub(super) fn report(facts: &Facts<'_>) -> Verdict {
 /// Hibernation and the fence annotation. No quorum has to be kept.
 pub(super) fn stop_or_start(facts: &Facts<'_>) -> Option<Verdict> {
     facts.observed.members.iter().find_map(|(number, member)| {
+        if member.holds_deleted_volume() && !has_other_copy(facts, *number) {
+            return None;
+        }
         let (step, reason) = if facts.observed.should_stop(*number) {
             (stop_member(*number, member)?, "Stopping")
         } else {
