@@ -218,6 +218,8 @@ impl Fixture {
         let message = self.wait_condition("east", "Stalled", "True");
         assert!(message.contains("site west has replaced"), "{message}");
         self.etcdctl("west", &["put", "key", "value"]);
+        self.run_plugin("rejoin east --wait --timeout=4m");
+        self.wait_health("etcd/east", "Healthy");
     }
 
     fn upgrade_in_turn(&self) {

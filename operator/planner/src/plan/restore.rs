@@ -728,10 +728,16 @@ impl<'a> Restore<'a> {
                 "the restored member does not start: {}",
                 refused.message
             )),
-            _ if serves => self.advance(RestorePhase::CuttingOver, |_| {}),
+            _ if serves || self.is_superseded() => self.advance(RestorePhase::CuttingOver, |_| {}),
             _ => self.create_member().unwrap_or(Step::Wait),
         };
         self.step_or_failure(step, message)
+    }
+
+    /// Whether another site has replaced the backup of a new cluster. It will never serve, and the rules for sites say so.
+    fn is_superseded(&self) -> bool {
+        let site = self.facts.observed.sites.get(&self.staged.member);
+        self.progress().is_bootstrap && site.is_some_and(|site| site.successor.is_some())
     }
 
     /// Creates the new member's bootstrap record, then its StatefulSet. The record says `run` from the start, so an
@@ -758,8 +764,10 @@ impl<'a> Restore<'a> {
         let observed = self.facts.observed;
         let is_late = saturating_add(self.progress().since, USERS_AND_ROLES_TIMEOUT) < observed.now;
         let message = "applying users and roles to the restored data";
-        (!is_late && !is_access_applied(observed, self.facts.cluster_id.as_ref()))
-            .then(|| (Step::Wait, message.to_owned()))
+        (!is_late
+            && !self.is_superseded()
+            && !is_access_applied(observed, self.facts.cluster_id.as_ref()))
+        .then(|| (Step::Wait, message.to_owned()))
     }
 
     /// The phase CuttingOver: routes clients to the new member, retires the old members, and ends the restore.
