@@ -100,7 +100,7 @@ impl Objects {
         Ok(())
     }
 
-    /// The cluster's names. It keeps the label of the objects that it owns or is told to adopt, so that no pod restarts.
+    /// The cluster's names. It keeps the label of the objects that it owns or adopts, so that no pod restarts.
     pub fn names(&self, cluster: &EtcdCluster) -> Names {
         let names = Names::of(cluster);
         let label =
