@@ -379,6 +379,9 @@ pub struct MemberStatus {
     /// Since when it is not ready. Absent while it is ready, or a learner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub down_since: Option<Time>,
+    /// Why it drained its clients, such as SlowDisk. Kept while it does not answer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drain_reason: Option<String>,
     /// Why it is not ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,

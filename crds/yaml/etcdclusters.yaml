@@ -4515,6 +4515,10 @@ spec:
                       format: date-time
                       nullable: true
                       type: string
+                    drainReason:
+                      description: Why it drained its clients, such as SlowDisk. Kept while it does not answer.
+                      nullable: true
+                      type: string
                     memberID:
                       description: etcd's member ID in hexadecimal.
                       nullable: true

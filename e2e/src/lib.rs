@@ -3,6 +3,7 @@
 //! - [`Server`] runs one Cairn or etcd member. [`Process`] runs any program, such as a `cairn` that may fail to start.
 //! - [`load::Load`] runs clients and checks their responses.
 //! - [`failpoints`] crashes a member at a chosen step, and [`powerfs::PowerFs`] simulates power cuts.
+//! - [`availability`] gives members lasting faults, and shows what a real client sees of them.
 //! - [`migration::Migration`] moves a running etcd to Cairn.
 //! - [`sites::Site`] is a primary or its standby, and a [`Link`] the long way between them.
 //! - [`k8s`] runs a Kubernetes, and [`Helm`] renders charts.
@@ -17,6 +18,7 @@
 // This crate only supports tests, so a step that fails may panic: that fails the test.
 #![allow(clippy::unwrap_used)]
 
+pub mod availability;
 mod certificates;
 pub mod client;
 mod clock;

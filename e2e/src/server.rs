@@ -173,6 +173,12 @@ impl Member {
         self
     }
 
+    /// Serves the other members at this URL.
+    pub fn with_peer_url(mut self, url: &str) -> Self {
+        url.clone_into(&mut self.peer_url);
+        self
+    }
+
     /// Adds flags.
     pub fn with_flags(mut self, flags: Vec<String>) -> Self {
         self.flags.extend(flags);
@@ -317,6 +323,12 @@ impl Server {
     /// The implementation and version that this server runs.
     pub fn kind(&self) -> Kind {
         self.kind
+    }
+
+    /// Adds flags for the next start.
+    pub fn add_flags(&mut self, flags: &[&str]) {
+        self.arguments
+            .extend(flags.iter().map(|flag| (*flag).to_owned()));
     }
 
     /// The server's client URL.

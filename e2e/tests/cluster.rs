@@ -13,4 +13,5 @@ pub(crate) mod migration;
 pub(crate) mod standby;
 pub(crate) mod systemd;
 pub(crate) mod takeover;
+pub(crate) mod unhealthy;
 pub(crate) mod upgrade;

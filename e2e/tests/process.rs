@@ -10,4 +10,5 @@ pub(crate) mod log_outputs;
 pub(crate) mod logs;
 pub(crate) mod metrics;
 pub(crate) mod metrics_page;
+pub(crate) mod mixin;
 pub(crate) mod tracing;

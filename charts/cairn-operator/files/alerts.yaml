@@ -81,6 +81,14 @@ groups:
         annotations:
           summary: The leader of {{ $labels.job }} changed four times within a quarter of an hour.
           description: Heartbeats arrive late. Check disk latency, CPU throttling and the network between the members.
+      - alert: EtcdMemberUnhealthy
+        expr: cairn_member_unhealthy == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: etcd member {{ $labels.pod }} in {{ $labels.namespace }} is unhealthy ({{ $labels.reason }}).
+          description: It runs, but cannot serve clients well. Check its disk, its network and its CPU limit.
       - alert: EtcdDiskSlow
         expr: |
           histogram_quantile(0.99, sum by (namespace, job, pod, le) (rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m]))) > 0.1

@@ -17,6 +17,7 @@
 
 pub mod backup;
 pub mod clients;
+pub mod health;
 pub mod room;
 
 use serde::{Deserialize, Serialize};

@@ -532,8 +532,8 @@ async fn leader_with_hung_data_disk_loses_leadership() {
     put(servers[0].url(), "k", "v").await;
 }
 
-/// Once another member leads, only renewals at that member count. So a renewal at the old leader must fail, and
-/// the old leader must not expire leases that are renewed at the new one.
+/// Once another member leads, only renewals at that member count. So the old leader must forward renewals, and
+/// must not expire leases that are renewed at the new one.
 #[tokio::test]
 async fn leader_with_hung_disk_stops_managing_leases() {
     const TTL: u64 = 5;
@@ -561,15 +561,16 @@ async fn leader_with_hung_disk_stops_managing_leases() {
     };
     KvClient::new(channel(url)).put(leased_put).await.unwrap();
 
-    // The leader's disk hangs. The lease is renewed only at the new leader, for twice its TTL.
+    // The leader's disk hangs. The lease is renewed only through the old leader, for twice its TTL.
     let hang_guard = disk.hang();
     put(url, "it hangs", "v").await;
     wait_for_leader_other_than(old_leader_id, url).await;
-    let renewal = renew(channel(servers[0].url()), lease_id).await;
-    assert_eq!(renewal.unwrap_err().message(), "not a primary lessor");
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(2 * TTL) {
-        assert_eq!(renew(channel(url), lease_id).await.unwrap(), TTL as i64);
+        assert_eq!(
+            renew(channel(servers[0].url()), lease_id).await.unwrap(),
+            TTL as i64
+        );
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 

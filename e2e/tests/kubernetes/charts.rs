@@ -3,7 +3,7 @@
 
 mod conventions;
 mod docs;
-mod monitoring;
+pub(crate) mod monitoring;
 mod schema;
 mod upgrade;
 

@@ -60,7 +60,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
     // (crate, layer, the workspace crates that it may depend on)
     ("api", Io, "audit budget failpoint http2 limiter logging metrics proto rest spans state succession"),
     ("inspect", Io, "client mvcc proto succession"),
-    ("console", Io, "client inspect proto succession"),
+    ("console", Io, "client contract inspect proto succession"),
     ("mcp", Io, "client inspect metrics oidc proto"),
     ("peer", Io, "address connector failpoint proto state tls"),
     ("plugin", Io, "address contract crds mtls planner proto tls"),

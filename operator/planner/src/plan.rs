@@ -52,6 +52,7 @@ mod stopped;
 mod storage;
 mod tls;
 mod undo;
+mod unhealthy;
 mod version;
 mod wal;
 
@@ -210,6 +211,10 @@ pub const RULES: &[Rule] = &[
     // A failed member gets the newest spec, which may fix it. A new pod remounts a failed volume.
     Rule::new("UpdateFailedMembers", WithStatus(update_failed_members)),
     Rule::new("RemountVolumes", ReadOnly(remount_volumes)),
+    Rule::new(
+        "RestartUnhealthyMember",
+        ReadOnly(unhealthy::restart_member),
+    ),
     // Only a user can restore a quorum, or choose a version that this operator supports.
     Rule::new("RefuseRecovery", ReadOnly(refuse_recovery)),
     Rule::new("ReportLostQuorum", ReadOnly(report_lost_quorum)),

@@ -297,7 +297,7 @@ impl Applier {
             let mut lessor = shared.lock_lessor();
             if shared.is_leader() && applied.term == shared.raft.term.load(Ordering::Acquire) {
                 // All entries of earlier terms are applied. From now on leases expire by this member's clock.
-                lessor.promote(shared.now(), shared.settings.election_timeout);
+                lessor.promote(shared.now(), shared.lease_extension());
             }
         }
 

@@ -14,6 +14,7 @@ use std::{
 use api::{
     Backend, Caller,
     backend::{Identity, Limits, MemberState, Versions},
+    eviction::Eviction,
 };
 use budget::Budget;
 use prost::Message;
@@ -26,6 +27,7 @@ use tokio::{
 use tracing::warn;
 
 use super::{
+    health,
     raft::{Proposal, ProposalHandle},
     shared::{MAX_UNAPPLIED_ENTRIES, MAX_UNAPPLIED_ENTRIES_FOR_REVOKES, Shared, Snapshot},
     tasks, telemetry,
@@ -111,7 +113,7 @@ impl NodeBackend {
             let reservation = shared
                 .budget
                 .reserve_write(request_bytes.saturating_add(response_bytes));
-            let handle = handle.insert(ProposalHandle::new(reservation.await));
+            let handle = handle.insert(ProposalHandle::new(id, reservation.await));
             let mut data = Vec::with_capacity(request_bytes);
             request.encode_raw(&mut data);
             drop(request);
@@ -130,7 +132,10 @@ impl NodeBackend {
         let outcome = propose_and_wait.await;
         let took = shared.now().saturating_sub(began);
         // The outer error is the timeout.
-        let was_executed = !matches!(outcome, Err(_) | Ok(Err(Error::Stopped)));
+        let was_executed = !matches!(
+            outcome,
+            Err(_) | Ok(Err(Error::Stopped | Error::TimeoutDueToLeaderFail))
+        );
         shared
             .counters
             .record_request(request_type, took, was_executed);
@@ -407,7 +412,17 @@ impl Backend for NodeBackend {
         let shared = &self.shared;
         let stops_on_defrag = shared.settings.stop_service_on_defrag;
         let is_defragmenting = shared.counters.defragmenting.load(Ordering::Relaxed) > 0;
-        shared.site.check_primary().is_ok() && !(stops_on_defrag && is_defragmenting)
+        shared.site.check_primary().is_ok()
+            && !(stops_on_defrag && is_defragmenting)
+            && self.eviction().trouble().is_none()
+    }
+
+    fn eviction(&self) -> &Arc<Eviction> {
+        &self.shared.health.eviction
+    }
+
+    fn health_problem(&self) -> Option<String> {
+        health::problem(&self.shared)
     }
 
     fn needs_credentials(&self) -> bool {

@@ -304,6 +304,16 @@ async fn send_entries(
     // The entry of the last time span sent. That span may have been extended since, so each response repeats it.
     let mut last_moment_index = after.index;
     loop {
+        // An archiver or a standby goes on at another member.
+        if shared
+            .health
+            .eviction
+            .trouble()
+            .is_some_and(|trouble| trouble.is_blocked)
+            && last_sent_index >= shared.applied.load(Ordering::Acquire)
+        {
+            return Err(JournalError::Failed(state::Error::MemberUnhealthy));
+        }
         if unsent_header.is_none() {
             // If the last entry has no moment yet, one is recorded soon, so check again early.
             let wait = if last_moment_index < last_sent_index {

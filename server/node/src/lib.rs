@@ -12,7 +12,7 @@
 //! - `raft.rs`, `log.rs` and `apply.rs` are the threads. `shared.rs` is their shared state, and `inbox.rs` batches
 //!   what goes to the raft thread.
 //! - `site.rs` is the member's role in a pair of sites. A standby has the apply thread, and no raft.
-//! - `tasks.rs` has the periodic tasks.
+//! - `tasks.rs` has the periodic tasks, and `health.rs` acts on the verdict on this member's health.
 //! - `backend.rs` serves clients, and `peers.rs` serves other members.
 //! - `snapshots.rs` sends and receives snapshots, and `truncate.rs` truncates the WAL.
 //! - `corruption.rs` compares hashes between members, and `disk.rs` handles low disk space.
@@ -36,6 +36,7 @@ mod follow;
 mod force_new_cluster;
 mod guard;
 mod hasher;
+mod health;
 mod inbox;
 mod interceptor;
 mod journal;
@@ -51,6 +52,7 @@ mod probes;
 mod raft;
 mod reads;
 mod reclaim;
+mod revocations;
 mod run;
 mod security;
 mod settings;

@@ -11,7 +11,7 @@ use std::{
 use anyhow::Context;
 use budget::Budget;
 use config::Config;
-use consensus::{Append, Boot, Driver, FetchRequest};
+use consensus::{Append, Boot, Driver, FetchRequest, health::Monitor};
 use crossbeam_channel::{Receiver, unbounded};
 use datadir::{DataPaths, failure::Failure, has_data};
 use engine::RocksEngine;
@@ -26,7 +26,8 @@ use crate::{
     apply::{self, Applier, ApplyInput},
     auth,
     backend::NodeBackend,
-    compactor, corruption, disk, downgrade, hasher, interceptor, log, open, peer_runtime, peers,
+    compactor, corruption, disk, downgrade, hasher, health, interceptor, log, open, peer_runtime,
+    peers,
     raft::{self, Outbox, Pending, Raft, RaftInput, RaftQueue},
     reclaim,
     security::MemberTls,
@@ -164,6 +165,7 @@ impl Node {
         let (to_fetch, fetches) = unbounded();
         let wal = Arc::new(Mutex::new(data.wal));
         let raft = Raft {
+            monitor: Monitor::new(&driver, config.heartbeat, config.drain_when_unhealthy),
             driver,
             wal: Arc::clone(&wal),
             shared: Arc::clone(&shared),
@@ -340,6 +342,7 @@ impl Node {
             }
         };
         tokio::join!(tasks::publish_attributes(shared), look_for_successor);
+        tasks::wait_for_cluster_version(shared).await;
     }
 
     /// Waits for the work that a restart for a new role must not interrupt.
@@ -485,6 +488,7 @@ fn spawn_member_tasks(
     };
     corruption::spawn(tasks, shared, corruption_checks);
     tasks.spawn(disk::run(Arc::clone(shared), disk_policy));
+    tasks.spawn(health::ask_peers(Arc::clone(shared)));
     tasks.spawn(site::announce_promotion(Arc::clone(shared)));
 
     // The tasks of optional features.

@@ -6,6 +6,8 @@ use std::{
 };
 
 use api::{AuthBackend, Caller};
+use consensus::health::Answer;
+use futures::future::join_all;
 use peer::{
     Client, Config, Handler, HandlerFuture, MemberHash, OutgoingSnapshot, SnapshotBody,
     SnapshotForm, Transport,
@@ -21,7 +23,7 @@ use tracing::{info, warn};
 
 use super::{
     backend::NodeBackend,
-    membership,
+    health, membership,
     raft::RaftInput,
     shared::{PEER_QUEUE_BYTES, PEER_QUEUE_PERMIT_BYTES, Shared, StopReason},
     snapshots,
@@ -195,21 +197,28 @@ pub(crate) async fn forward_promotion_to_leader(
     Ok(members.iter().map(Member::to_proto).collect())
 }
 
-/// Transfers leadership to the voter with the oldest connection. The others then need no election timeout to notice
-/// that this member has stopped.
+/// Transfers leadership to the healthy voter with the oldest connection. The others then need no election timeout to
+/// notice that this member has stopped.
 pub(crate) async fn transfer_leadership(shared: &Shared) {
     if !shared.is_leader() {
         return;
     }
-    let successor = {
-        let published = shared.published.load();
-        let voter_ids = published.members.voters().map(|member| member.id);
-        voter_ids
-            .filter_map(|id| Some((connected_since(shared, id)?, id)))
-            .min()
-            .map(|(_, id)| id)
-    };
-    let Some(successor) = successor else {
+    let voter_ids: Vec<u64> = shared
+        .published
+        .load()
+        .members
+        .voters()
+        .map(|member| member.id)
+        .collect();
+    let ranks = voter_ids.into_iter().map(|id| async move {
+        let since = connected_since(shared, id)?;
+        let is_well = match health::ask(shared, id, shared.settings.tick).await {
+            Some(Answer::Report(report)) => report.is_well,
+            answer => answer == Some(Answer::NoReport),
+        };
+        Some((!is_well, since, id))
+    });
+    let Some((_, _, successor)) = join_all(ranks).await.into_iter().flatten().min() else {
         info!("skipped leadership transfer: no other voter is reachable");
         return;
     };
@@ -269,6 +278,18 @@ impl Handler for NodeHandler {
 
     fn report_unreachable(&self, id: u64) {
         self.send_to_raft(RaftInput::Unreachable(id));
+    }
+
+    fn report_down(&self, id: u64) {
+        self.send_to_raft(RaftInput::Down(id));
+    }
+
+    fn report_unsent(&self, proposal: Message) {
+        self.send_to_raft(RaftInput::Unsent(proposal.entries));
+    }
+
+    fn health(&self) -> String {
+        health::format_report(&self.shared)
     }
 
     fn report_snapshot(&self, id: u64, succeeded: bool) {

@@ -3,7 +3,7 @@
 
 mod queue;
 mod rounds;
-mod stall;
+mod taken;
 
 use std::{
     collections::VecDeque,
@@ -16,7 +16,10 @@ use std::{
 
 use budget::WriteReservation;
 use bytes::Bytes;
-use consensus::{Append, Driver, FetchRequest, Output, Status};
+use consensus::{
+    Append, Driver, FetchRequest, Output, Status,
+    health::{Answer, Monitor},
+};
 use crossbeam_channel::Sender;
 use parking_lot::Mutex;
 use proto::raftpb::{ConfChange, Entry, Message};
@@ -27,11 +30,11 @@ use wal::{OsVfs, Wal};
 
 use self::{
     rounds::{RETRY_TIMEOUT, Rounds},
-    stall::StallDetector,
+    taken::Taken,
 };
 use super::{
     apply::{Applier, ApplyInput},
-    log, membership,
+    health, log, membership,
     shared::Shared,
 };
 
@@ -48,8 +51,6 @@ const MAX_ENTRIES_APPLIED_INLINE: usize = 4;
 const MAX_ENTRIES_WRITTEN_INLINE: usize = 32;
 /// A heartbeat is late after more than this many ticks, as in etcd.
 const LATE_TICKS: u32 = 2;
-/// A leader transfers leadership when its apply thread has been stalled for this many election timeouts.
-const MAX_STALL_IN_ELECTION_TIMEOUTS: u32 = 5;
 
 /// A request that waits to be proposed.
 pub(crate) struct Proposal {
@@ -63,14 +64,17 @@ pub(crate) struct Proposal {
 /// Links a queued proposal to its caller: raft sees whether the caller still waits, and the caller whether raft took
 /// it.
 pub(crate) struct ProposalHandle {
+    /// The request ID.
+    id: u64,
     /// The proposal's memory reservation. It is held until raft takes the proposal, even if the caller is gone.
     _reservation: WriteReservation,
     is_taken_by_raft: AtomicBool,
 }
 
 impl ProposalHandle {
-    pub fn new(reservation: WriteReservation) -> Arc<Self> {
+    pub fn new(id: u64, reservation: WriteReservation) -> Arc<Self> {
         Arc::new(Self {
+            id,
             _reservation: reservation,
             is_taken_by_raft: AtomicBool::new(false),
         })
@@ -123,6 +127,12 @@ pub(crate) enum RaftInput {
     Step(Box<Message>, OwnedSemaphorePermit),
     /// A message to a member could not be sent.
     Unreachable(u64),
+    /// The process of this member is gone.
+    Down(u64),
+    /// The entries of a forwarded proposal that never left this member.
+    Unsent(Vec<Entry>),
+    /// What a member answered when it was asked for its health.
+    PeerHealth(u64, Answer),
     /// A snapshot transfer has ended: the member's ID, and whether the transfer succeeded.
     SnapshotSent(u64, bool),
     /// A received snapshot whose data is durable. The ack is sent when raft has persisted or ignored it.
@@ -150,6 +160,7 @@ pub(crate) type Outbox = Arc<dyn Fn(Vec<Message>) + Send + Sync>;
 /// The raft driver, and its channels to the other threads.
 pub(crate) struct Raft {
     pub driver: Driver,
+    pub monitor: Monitor,
     pub wal: Arc<Mutex<Wal<OsVfs>>>,
     pub shared: Arc<Shared>,
     pub to_log: Sender<Append>,
@@ -168,15 +179,14 @@ pub(crate) struct Pending {
     conf_changes: VecDeque<(ConfChange, Instant)>,
     readers: Vec<Reader>,
     read_index_requests: Rounds,
-    /// The sequence number and start time of each WAL write in progress, oldest first.
-    appends: VecDeque<(u64, Instant)>,
-    /// Detects a stalled apply thread while entries wait for it.
-    stall_detector: StallDetector,
+    /// The sequence number of each WAL write in progress, oldest first.
+    appends: VecDeque<u64>,
+    taken: Taken,
+    /// Proposals that came back from the transport. They wait for a tick or a new leader, or they would spin.
+    unsent: Vec<Proposal>,
     /// The waiter for a received snapshot, and the number of the WAL write that persists it. There is no number until
     /// raft produces that write.
     received_snapshot: Option<(Option<u64>, SnapshotAck)>,
-    /// When a stalled leader resumed ticking. Cleared once a quorum confirms its leadership.
-    resumed_from_stall_at: Option<Instant>,
     /// The number of entries in the peer messages of this round.
     received_entries: usize,
     /// Whether any round since the last tick had more than a light load.
@@ -209,6 +219,7 @@ impl Raft {
         self.propose();
         self.request_read_index();
         self.poll();
+        self.monitor.observe(&self.driver, self.shared.now());
     }
 
     fn take_inbox(&mut self) {
@@ -240,6 +251,20 @@ impl Raft {
                 self.handle_result("take a message", stepped);
             }
             RaftInput::Unreachable(id) => self.driver.report_unreachable(id),
+            RaftInput::Down(id) => {
+                if self.driver.report_down(id) {
+                    self.shared.record_early_election();
+                }
+            }
+            RaftInput::Unsent(entries) => {
+                let proposals = entries
+                    .into_iter()
+                    .filter_map(|entry| self.pending.taken.restore(entry));
+                self.pending.unsent.extend(proposals);
+            }
+            RaftInput::PeerHealth(id, answer) => {
+                self.monitor.record_answer(id, answer, self.shared.now())
+            }
             RaftInput::SnapshotSent(id, succeeded) => self.driver.report_snapshot(id, succeeded),
             RaftInput::SnapshotReceived(message, ack) => {
                 // This replaces an earlier snapshot that is still unacknowledged.
@@ -296,19 +321,30 @@ impl Raft {
         );
     }
 
-    fn tick(&mut self, tick_interval: Duration) {
-        let oldest_write_age = self
+    fn tick(&mut self) {
+        let shared = &self.shared;
+        self.driver.tick();
+        self.monitor
+            .tick(&mut self.driver, shared.next_id(), shared.now());
+        health::publish(shared, &self.monitor);
+
+        let status = self.driver.status();
+        shared.revocations.forget_until(status.applied);
+        self.pending.proposals.extend(self.pending.unsent.drain(..));
+        let lost = self
             .pending
-            .appends
-            .front()
-            .map(|(_, began)| began.elapsed());
-        // The driver detects a stalled WAL from the age of the oldest unfinished write.
-        let age_in_ticks =
-            oldest_write_age.unwrap_or_default().as_nanos() / tick_interval.as_nanos().max(1);
-        self.driver
-            .tick(usize::try_from(age_in_ticks).unwrap_or(usize::MAX));
-        self.record_tick();
-        self.transfer_leadership_if_disk_hangs();
+            .taken
+            .tick(shared.published.load().applied.term, &status);
+        shared
+            .counters
+            .failed_proposals
+            .fetch_add(lost.len() as u64, Ordering::Relaxed);
+        shared.send_replies(
+            lost.into_iter()
+                .map(|id| (id, Err(Error::TimeoutDueToLeaderFail)))
+                .collect(),
+        );
+
         let leader = self.shared.leader();
         let (overdue_rounds, delayed_reads) = self
             .pending
@@ -325,62 +361,6 @@ impl Raft {
         for request_id in request_ids {
             // This fails on a removed member. Its readers time out.
             let _ = self.driver.read_index(request_id);
-        }
-    }
-
-    /// Transfers leadership if the data disk hangs. With a healthy WAL disk, the leader would keep committing but
-    /// answer no request.
-    fn transfer_leadership_if_disk_hangs(&mut self) {
-        if !self.shared.is_leader() || !self.driver.is_applying() {
-            return self.pending.stall_detector.reset();
-        }
-
-        let stalled_for = self.pending.stall_detector.sample() * self.shared.settings.tick;
-        if stalled_for < MAX_STALL_IN_ELECTION_TIMEOUTS * self.shared.settings.election_timeout {
-            return;
-        }
-        self.pending.stall_detector.reset();
-
-        let status = self.driver.status();
-        let active_voters = status
-            .peers
-            .iter()
-            .filter(|peer| peer.id != status.id && !peer.is_learner)
-            .filter(|peer| peer.recent_active);
-        if let Some(transferee) = active_voters.max_by_key(|peer| peer.matched) {
-            warn!(to = %format_args!("{:x}", transferee.id), still = ?stalled_for,
-                "no entries are being applied: the data disk seems to hang; transferring leadership");
-            self.driver.transfer_leader(transferee.id);
-        }
-    }
-
-    /// Records the time of a tick. While ticks are recent, a leader serves leases without asking a quorum. A leader
-    /// that was stalled may have been replaced, and the new leader's message may still wait in a socket. Its ticks are
-    /// therefore not recorded until a quorum confirms its leadership.
-    fn record_tick(&mut self) {
-        if self.driver.is_stalled() {
-            return;
-        }
-        let shared = &self.shared;
-        if shared.is_leader() && !shared.has_raft_ticked_recently() && !self.driver.reads_alone() {
-            self.pending
-                .resumed_from_stall_at
-                .get_or_insert_with(Instant::now);
-        }
-        if self.pending.resumed_from_stall_at.is_none() {
-            shared.record_raft_tick();
-        }
-    }
-
-    /// Treats the response to a ReadIndex request, sent at `requested_at`, as a confirmation of leadership.
-    fn record_confirmed_leadership(&mut self, requested_at: Instant) {
-        // If this leader was stalled, only a request from after it resumed proves that it still leads.
-        let resumed_from_stall_at = &mut self.pending.resumed_from_stall_at;
-        if resumed_from_stall_at
-            .take_if(|resumed_from_stall_at| *resumed_from_stall_at <= requested_at)
-            .is_some()
-        {
-            self.shared.record_raft_tick();
         }
     }
 
@@ -425,10 +405,7 @@ impl Raft {
             match self.driver.propose(entries.collect()) {
                 Ok(()) => {
                     for proposal in self.pending.proposals.drain(..) {
-                        proposal
-                            .handle
-                            .is_taken_by_raft
-                            .store(true, Ordering::Release);
+                        self.pending.taken.push(&proposal, self.driver.term());
                     }
                 }
                 Err(error) if error.is_fatal() => self.shared.fail_node(error),
@@ -485,7 +462,7 @@ impl Raft {
         if let Some(soft) = output.soft {
             let was_leader = self.shared.is_leader();
             self.shared.store_soft_state(soft);
-            self.pending.resumed_from_stall_at = None;
+            self.pending.proposals.extend(self.pending.unsent.drain(..));
             // The previous leader will not answer its ReadIndex requests, so send them to the new one.
             if soft.leader != 0 {
                 let unanswered_rounds = self
@@ -516,6 +493,9 @@ impl Raft {
         }
 
         if let Some(append) = output.append {
+            if self.shared.is_leader() {
+                self.shared.revocations.record(&append.entries);
+            }
             // The received snapshot is acknowledged when this write is durable.
             if append.snapshot.is_some()
                 && let Some((write_number, _)) = &mut self.pending.received_snapshot
@@ -537,10 +517,14 @@ impl Raft {
 
         for read in output.reads {
             if let Some((began, readers)) = self.pending.read_index_requests.take_round(read.ctx) {
-                self.record_confirmed_leadership(began);
+                self.shared.record_confirmed_leader(
+                    began.saturating_duration_since(self.shared.instant_of(Duration::ZERO)),
+                );
                 for reader in readers {
                     let _ = reader.send(read.index);
                 }
+            } else if let Some(began) = self.monitor.record_read(read, self.shared.now()) {
+                self.shared.record_confirmed_leader(began);
             }
         }
 
@@ -601,9 +585,7 @@ impl Raft {
             }
             return;
         }
-        self.pending
-            .appends
-            .push_back((append.number, Instant::now()));
+        self.pending.appends.push_back(append.number);
         if self.to_log.send(append).is_err() {
             self.pending.must_stop = true;
         }
@@ -625,7 +607,7 @@ impl Raft {
             .pending
             .appends
             .front()
-            .is_some_and(|(oldest, _)| *oldest <= durable_number)
+            .is_some_and(|oldest| *oldest <= durable_number)
         {
             self.pending.appends.pop_front();
         }

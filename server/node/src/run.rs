@@ -32,21 +32,23 @@ const RESTART_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Runs a member until a signal or a fatal error, and returns the exit code.
 pub fn start(mut config: Config) -> ExitCode {
-    if let Err(error) = logging::init(&config.log) {
+    // Mask the signals before any thread exists, so that all threads inherit the mask.
+    let masked = ShutdownSignals::block();
+    if let Err(error) = logging::init_queued(&config.log) {
         return report_invalid_flags(&format_error(&error), None);
     }
     if is_pprof_enabled(&config) {
         allocator::start_sampling();
     }
 
-    let outcome = run_in_runtime(&mut config);
-    exit::report_outcome(&config, outcome)
+    let outcome = masked.and_then(|()| run_in_runtime(&mut config));
+    let code = exit::report_outcome(&config, outcome);
+    logging::flush();
+    code
 }
 
 /// Runs the member in a new runtime. The span exporter and the audit stream outlive that runtime, and are flushed last.
 fn run_in_runtime(config: &mut Config) -> anyhow::Result<StopReason> {
-    // Mask the signals before any thread exists, so that all threads inherit the mask.
-    ShutdownSignals::block()?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()

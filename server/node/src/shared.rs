@@ -28,8 +28,9 @@ use tokio::sync::{Semaphore, oneshot, watch};
 use wal::{Metadata, OsVfs, Reader};
 
 use super::{
-    apply::ApplyInput, auth::Authenticator, inbox::Inbox, journal::Journal, peers, raft::RaftQueue,
-    site::Site, snapshots::Snapshots, telemetry::Counters, watches::Watches,
+    apply::ApplyInput, auth::Authenticator, health::Health, inbox::Inbox, journal::Journal, peers,
+    raft::RaftQueue, revocations::Revocations, site::Site, snapshots::Snapshots,
+    telemetry::Counters, watches::Watches,
 };
 
 /// The engine snapshot that readers hold.
@@ -38,8 +39,6 @@ pub(crate) type Snapshot = <RocksEngine as Engine>::Snapshot;
 pub(crate) const PEER_QUEUE_BYTES: usize = 64 << 20;
 /// Bytes for each permit of the semaphore that enforces [`PEER_QUEUE_BYTES`].
 pub(crate) const PEER_QUEUE_PERMIT_BYTES: usize = 1 << 10;
-/// As in etcd, a leader trusts its own leadership unless raft has been stalled for more than this many ticks.
-const MAX_TRUSTED_STALL_TICKS: u32 = 3;
 /// New requests are refused while more committed entries than this are unapplied, as in etcd.
 pub(crate) const MAX_UNAPPLIED_ENTRIES: u64 = 5000;
 /// The higher limit for lease revocations, which free resources. It applies if the feature gate `PriorityRequest` is
@@ -132,8 +131,10 @@ pub(crate) struct RaftState {
     /// When the last leader was elected, in milliseconds since the node started.
     leader_elected_at_ms: AtomicU64,
     pub leader_changes: AtomicU64,
-    /// When raft last ticked, in milliseconds since the node started.
-    last_tick_at_ms: AtomicU64,
+    /// Until when a leader may serve leases without asking a quorum, in milliseconds since the node started.
+    trusted_until_ms: AtomicU64,
+    /// When the election timeout would have ended that this member skipped last, on the same clock.
+    skipped_timeout_end_ms: AtomicU64,
 }
 
 /// The shared state of one node.
@@ -150,6 +151,8 @@ pub(crate) struct Shared {
     /// The times at which entries were applied, for the clients that follow the WAL.
     pub journal: Journal,
     pub raft: RaftState,
+    pub health: Health,
+    pub revocations: Revocations,
     pub site: Site,
     /// Held for reading by work that a restart for a new role must wait for.
     pub restart_lock: tokio::sync::RwLock<()>,
@@ -251,6 +254,8 @@ impl Shared {
             published: ArcSwap::new(parts.published),
             log: parts.log,
             journal: Journal::default(),
+            health: Health::default(),
+            revocations: Revocations::default(),
             settings: parts.settings,
             engine: ArcSwap::new(parts.engine),
             snapshots: Snapshots::new(parts.snapshot_folder),
@@ -268,7 +273,8 @@ impl Shared {
                 leader_lost_at_ms: AtomicU64::new(1),
                 leader_elected_at_ms: AtomicU64::new(0),
                 leader_changes: AtomicU64::new(0),
-                last_tick_at_ms: AtomicU64::new(0),
+                trusted_until_ms: AtomicU64::new(0),
+                skipped_timeout_end_ms: AtomicU64::new(0),
             },
             counters: Counters::default(),
             meter: Arc::new(api::Meter::new(parts.extensive_metrics)),
@@ -484,17 +490,34 @@ impl Shared {
         self.raft.role.load(Ordering::Acquire) == Role::Leader as u8
     }
 
-    /// Records a raft tick.
-    pub fn record_raft_tick(&self) {
+    /// Records that a quorum has answered a ReadIndex request that was made at `asked_at`.
+    pub fn record_confirmed_leader(&self, asked_at: Duration) {
+        let until = asked_at + self.settings.election_timeout;
         self.raft
-            .last_tick_at_ms
-            .store(self.now_ms(), Ordering::Release);
+            .trusted_until_ms
+            .fetch_max(until.as_millis() as u64, Ordering::AcqRel);
     }
 
-    /// Whether raft has ticked recently. Ticks stop while the process is paused or WAL writes hang.
-    pub fn has_raft_ticked_recently(&self) -> bool {
-        let ticked = Duration::from_millis(self.raft.last_tick_at_ms.load(Ordering::Acquire));
-        self.now().saturating_sub(ticked) <= MAX_TRUSTED_STALL_TICKS * self.settings.tick
+    /// Whether a leader may renew leases without asking a quorum. A successor was elected after the last confirmation,
+    /// however fast, and has extended all leases by an election timeout. So it keeps what this leader promises.
+    pub fn is_leader_recently_confirmed(&self) -> bool {
+        self.raft.skips_read_index.load(Ordering::Acquire)
+            || self.now_ms() < self.raft.trusted_until_ms.load(Ordering::Acquire)
+    }
+
+    /// Records that an election begins without the election timeout.
+    pub fn record_early_election(&self) {
+        let end = self.now() + self.settings.election_timeout;
+        self.raft
+            .skipped_timeout_end_ms
+            .store(end.as_millis() as u64, Ordering::Release);
+    }
+
+    /// By how much a new leader extends all leases. If the previous one is etcd and only cut off, it renews leases as if
+    /// no timeout had been skipped.
+    pub fn lease_extension(&self) -> Duration {
+        let end = Duration::from_millis(self.raft.skipped_timeout_end_ms.load(Ordering::Acquire));
+        self.settings.election_timeout + end.saturating_sub(self.now())
     }
 
     /// How long there has been no leader.

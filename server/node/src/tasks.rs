@@ -21,7 +21,7 @@ use tokio::{
 use tracing::{info, warn};
 
 use super::{
-    backend::NodeBackend,
+    backend::{NodeBackend, POLL_INTERVAL},
     journal, peers, probes,
     raft::{LeaseRequest, RaftInput},
     shared::{Shared, StopReason},
@@ -35,6 +35,8 @@ const MAX_SCAN_GAP: Duration = Duration::from_secs(2);
 const VERSION_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// Delay of the first check, and of retries, so that a new cluster or leader sets the version quickly.
 const SHORT_VERSION_CHECK_DELAY: Duration = Duration::from_millis(100);
+/// How long the clients of a new cluster wait for its version.
+const FIRST_VERSION_WAIT: Duration = Duration::from_secs(1);
 /// How long a removed member keeps running.
 const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Delay between two attempts to publish this member's attributes.
@@ -233,7 +235,13 @@ async fn update_cluster_version(shared: Arc<Shared>) {
         tokio::time::sleep(delay).await;
         delay = VERSION_CHECK_INTERVAL;
         if !shared.is_leader() {
-            delay = SHORT_VERSION_CHECK_DELAY;
+            // The clients of a new cluster wait for this.
+            let is_new = shared.published.load().cluster_version.is_none();
+            delay = if is_new {
+                POLL_INTERVAL
+            } else {
+                SHORT_VERSION_CHECK_DELAY
+            };
             continue;
         }
 
@@ -268,6 +276,21 @@ async fn update_cluster_version(shared: Arc<Shared>) {
             Err(error) => warn!(%error, "could not update the cluster version"),
         }
     }
+}
+
+/// Waits briefly until a new cluster has its version, so that the first status is whole. That needs all members, and a
+/// cluster also serves without some.
+pub(crate) async fn wait_for_cluster_version(shared: &Shared) {
+    let is_decided = async {
+        loop {
+            let published = shared.published.load_full();
+            if published.cluster_version.is_some() {
+                return;
+            }
+            shared.wait_applied(published.applied.index + 1).await;
+        }
+    };
+    let _ = timeout(FIRST_VERSION_WAIT, is_decided).await;
 }
 
 /// Stops the node, because its member was removed.

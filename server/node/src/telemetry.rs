@@ -35,6 +35,7 @@ pub(crate) fn metrics(shared: &Shared) -> String {
     write_network_metrics(shared, &published, &mut text);
     snapshots::write(&shared.counters.snapshots, &mut text);
     write_cairn_metrics(shared, &mut text);
+    super::health::write_metrics(shared, &mut text);
     shared.site.write_metrics(&mut text);
     interceptor::write(shared, &mut text);
     tls::write(&shared.tls, &mut text);
@@ -536,6 +537,11 @@ fn write_network_metrics(shared: &Shared, published: &Published<Snapshot>, text:
 fn write_cairn_metrics(shared: &Shared, text: &mut Text) {
     let leases = shared.lock_lessor().len() as f64;
     text.gauge("cairn_leases", "Leases that are granted.", leases);
+    text.counter(
+        "cairn_log_dropped_lines_total",
+        "Log lines that an output did not take.",
+        logging::dropped_lines() as f64,
+    );
 
     text.gauge(
         "cairn_engine_disk_bytes",

@@ -14,10 +14,12 @@
 //! - `standby.rs` measures a standby beside `etcdctl make-mirror`, here of 2000 MB: `bench --standby 2000`.
 //! - `inspect.rs` measures `cairn du` and `top`, here on a million keys: `bench --inspect 1000000`.
 //! - `timelines.rs` records latencies during a failover and a rolling restart: `bench --timelines FOLDER`.
+//! - `availability.rs` measures what a client sees of slow disks and other lasting faults: `bench --availability`.
 //! - `neighbours.rs` measures noisy neighbours, and the cost of client rate limits and of the audit log.
 
 #![allow(clippy::unwrap_used)]
 
+mod availability;
 mod backups;
 mod cluster;
 mod foreign;
@@ -110,6 +112,9 @@ struct Arguments {
     /// Measure cairn du, ls and top instead, on a store with this many keys
     #[arg(long, value_name = "KEYS", conflicts_with_all = ["before", "foreign", "scale", "shapes", "kubernetes", "backups", "migration"], value_parser = clap::value_parser!(u64).range(1000..))]
     inspect: Option<u64>,
+    /// Measure what a client sees of slow disks and other lasting faults instead (root)
+    #[arg(long, conflicts_with_all = ["before", "foreign", "scale", "shapes", "kubernetes", "backups", "migration", "standby", "inspect"])]
+    availability: bool,
     /// Record the latencies of one client during a failover and a rolling restart instead, into this folder
     #[arg(long, value_name = "FOLDER", exclusive = true)]
     timelines: Option<PathBuf>,
@@ -123,6 +128,8 @@ impl Arguments {
     fn line_names(&self) -> Vec<String> {
         if self.scale {
             return scale::PARTS.map(str::to_owned).into();
+        } else if self.availability {
+            return availability::names();
         } else if self.shapes {
             return shapes::names();
         } else if self.kubernetes {
@@ -161,6 +168,8 @@ impl Arguments {
     fn default_turns(&self) -> (u64, f64) {
         if self.kubernetes {
             (30, 10.0)
+        } else if self.availability {
+            (1, availability::SECONDS as f64)
         } else if self.quick {
             (3, 1.0)
         } else {
@@ -514,6 +523,8 @@ async fn main() -> ExitCode {
     let meets_limits = if bench.arguments.scale {
         scale::run(&mut bench.report, &bench.arguments).await;
         scale::print_verdict(&mut bench.report)
+    } else if bench.arguments.availability {
+        availability::run(&mut bench.report, &bench.arguments)
     } else if bench.arguments.shapes {
         shapes::run(&mut bench.report, &bench.arguments).await
     } else if bench.arguments.kubernetes {

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, pin::pin};
 use anyhow::{Context, Result, bail, ensure};
 use e2e::{
     Kind, Member, Server,
+    availability::delay_syncs,
     client::{LIMIT, status, wait_for_equal_hashes},
     migration::{Migration, successors},
 };
@@ -16,6 +17,7 @@ use kube::{
 };
 use tokio::time::{Instant, sleep};
 
+use crate::cluster::unhealthy::{fetch, wait_for_reason};
 use crate::kubernetes::apiserver::{
     NAMESPACE, POLL_INTERVAL, config_map, create_all, start_apiserver,
 };
@@ -149,6 +151,54 @@ async fn watches_continue_across_a_cutover() {
         .filter(|name| name.starts_with("o-"));
     assert_eq!((watched.count(), watch_count), (OBJECTS, 1));
     assert!(server.is_running(), "{}", server.log());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "a minute: make full SHARD=unhealthy"]
+async fn watches_continue_when_a_disk_hangs() {
+    const COUNT: usize = 200;
+    let folder = tempfile::tempdir().unwrap();
+    let members = ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name));
+    let servers = Server::start_cluster(folder.path(), &members);
+    let urls: Vec<&str> = servers.iter().map(Server::url).collect();
+    // Without the cache, this watch is one in the store.
+    let flags = ["--watch-cache-sizes=configmaps#0"];
+    let (_server, client) = start_apiserver(&folder.path().join("api"), &urls, &flags)
+        .await
+        .unwrap();
+    let objects: Api<ConfigMap> = Api::namespaced(client, NAMESPACE);
+    let list = objects.list(&ListParams::default()).await.unwrap();
+    let watcher = tokio::spawn(watch(
+        objects.clone(),
+        list.metadata.resource_version.unwrap(),
+    ));
+
+    // Each disk hangs in turn, so one of them has the watch.
+    for (number, server) in servers.iter().enumerate() {
+        let hang = delay_syncs(server.pid(), 1_000_000, folder.path());
+        e2e::client::put(urls[(number + 1) % 3], "k", "v").await;
+        wait_for_reason(server, Some("HungDisk")).await;
+        let all = (0..COUNT).map(|n| config_map(&format!("o-{number}-{n}"), "a", "v"));
+        assert_eq!(create_all(&objects, all.collect()).await.unwrap(), 0);
+        let metrics = fetch(server, "/metrics").1;
+        assert!(
+            metrics.contains("\netcd_debugging_mvcc_watcher_total 0\n"),
+            "watches stay"
+        );
+        drop(hang);
+        wait_for_reason(server, None).await;
+    }
+    create_all(&objects, vec![config_map("end", "a", "v")])
+        .await
+        .unwrap();
+    let (watched_versions, _) = watcher.await.unwrap().unwrap();
+    assert_eq!(
+        watched_versions
+            .keys()
+            .filter(|name| name.starts_with("o-"))
+            .count(),
+        3 * COUNT
+    );
 }
 
 /// Waits until the object with the number `count` exists. Retries failed reads.

@@ -17,7 +17,7 @@ const ENABLE_MONITORING: [&str; 2] = [
 ];
 
 /// Runs `e2e/rules`.
-fn run_rules_tool(arguments: &[&str]) -> Result<String, String> {
+pub(crate) fn run_rules_tool(arguments: &[&str]) -> Result<String, String> {
     let output = Command::new(tool("rules"))
         .args(arguments)
         .current_dir(root())
@@ -194,6 +194,15 @@ const CASES: &[Case] = &[
         )],
         fires_at_minute: 9,
         text: "etcd/a/b changed",
+    },
+    Case {
+        alert: "EtcdMemberUnhealthy",
+        series: &[(
+            r#"cairn_member_unhealthy{reason="SlowDisk",namespace="a",pod="b-0-0"}"#,
+            "1x60",
+        )],
+        fires_at_minute: 2,
+        text: "SlowDisk",
     },
     Case {
         alert: "EtcdDiskSlow",

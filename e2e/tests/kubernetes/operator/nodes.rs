@@ -19,6 +19,52 @@ fn cluster_survives_node_crashes_and_partitions() {
     fixture.partition_node();
 }
 
+#[test]
+#[ignore = "three minutes: make full SHARD=operator-unhealthy"]
+fn member_with_slow_disk_leaves_the_service_and_is_replaced() {
+    let fixture = Fixture::start();
+    fixture.install_operator();
+    fixture
+        .try_apply(&cluster_yaml("db", "{replicas: 3, storage: {size: 1Gi}}"))
+        .unwrap();
+    fixture.wait_ready_members("db", 3);
+    let load = fixture.start_load("db");
+    load.wait_for_requests(50);
+
+    let pod_uid = uid(&fixture.pods("db")["db-0-0"]);
+    let server = std::fs::read_dir("/proc")
+        .unwrap()
+        .flatten()
+        .find(|process| {
+            let read =
+                |name| std::fs::read_to_string(process.path().join(name)).unwrap_or_default();
+            read("comm") == "cairn\n" && read("mountinfo").contains(&pod_uid)
+        });
+    let pid = server
+        .unwrap()
+        .file_name()
+        .to_str()
+        .unwrap()
+        .parse()
+        .unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    let _slow = e2e::availability::delay_syncs(pid, 600, folder.path());
+    fixture.wait_status("db", "the verdict", TIMEOUT, |status| {
+        let member = &status["members"][0];
+        member["drainReason"] == "SlowDisk" && member["role"] == "Voter"
+    });
+    let is_unready =
+        || fixture.pods("db")["db-0-0"]["status"]["containerStatuses"][0]["ready"] == false;
+    fixture
+        .k8s
+        .wait_for("an unready pod", TIMEOUT, || Ok(is_unready().then_some(())))
+        .unwrap();
+
+    fixture.patch("db", r#"{"spec":{"repair":{"unreachableTimeout":"20s"}}}"#);
+    fixture.wait_replaced("db", "db-0");
+    load.stop_and_verify("a member's disk is slow");
+}
+
 impl Fixture {
     /// The member that runs on a node.
     fn member_on(&self, node: &str) -> String {

@@ -60,6 +60,7 @@ use super::{
     roll::{needs_update, update_hold_reason},
     stopped::stop_member,
     storage::{sizes_too_small, terminating_volumes, volume_mismatch},
+    unhealthy,
 };
 
 /// How long the pod of a successor (the member that replaces another) may take to start after the old member was
@@ -151,6 +152,10 @@ fn replacement_cause(facts: &Facts<'_>, number: i64) -> Option<Cause> {
     }
     if let Some(message) = facts.unreachable_reason(number).filter(|_| !is_healthy) {
         return cause(Urgency::Unreachable, "MemberAway", message);
+    }
+    if let Some(reason) = unhealthy::drain_reason(facts, number) {
+        let message = format!("member {member} is unhealthy ({reason})");
+        return cause(Urgency::Unreachable, "MemberUnhealthy", message);
     }
     cause(
         Urgency::VolumeMismatch,

@@ -284,6 +284,9 @@ fn member_status(
         // A member that a user stopped does not count as down.
         down_since: (!ready && role != Role::Learner && phase != MemberPhase::Stopped)
             .then(|| down_since.unwrap_or(Time(facts.observed.now))),
+        drain_reason: super::unhealthy::drain_reason(facts, number)
+            .filter(|_| phase != MemberPhase::Stopped)
+            .map(str::to_owned),
         message: describe_problem(facts, number, member, phase),
     }
 }

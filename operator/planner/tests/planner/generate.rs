@@ -412,6 +412,7 @@ fn random_member_status(random: &mut RandomBytes, number: i64, now: Timestamp) -
         version: None,
         db_size: None,
         node: random.maybe(|random| format!("node-{}", random.below(2))),
+        drain_reason: None,
         down_since: random
             .maybe(|random| Time(now - SignedDuration::from_mins(random.below(20).into()))),
         message: None,

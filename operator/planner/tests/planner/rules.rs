@@ -160,6 +160,18 @@ fn crash_member(observed: &mut Observed, number: i64, reason: &str) {
     });
 }
 
+/// Makes a member drain its clients since ten minutes ago, in a pod that is a day old.
+fn drain_member(observed: &mut Observed, number: i64, reason: &str) {
+    let mut response = response_mut(observed, number).clone();
+    let is_draining = true;
+    response
+        .errors
+        .push(contract::health::status_error(reason, "why", is_draining));
+    fail_member(observed, number);
+    member_mut(observed, number).response = Some(Ok(response));
+    pod_mut(observed, number).created = Some(minutes_ago(24 * 60));
+}
+
 fn lose_quorum(observed: &mut Observed) {
     observed.member_list = None;
     crash_member(observed, FOLLOWER, DATA_LOST);
@@ -989,6 +1001,44 @@ const TABLES: &[TruthTable] = &[
         ],
     },
     TruthTable {
+        rule: "RestartUnhealthyMember",
+        rows: &[
+            (no_change, NO_DECISION),
+            (
+                |observed| drain_member(observed, FOLLOWER, "SlowDisk"),
+                step("DeletePod").reconciling("RestartingUnhealthy"),
+            ),
+            // It may be receiving a snapshot.
+            (
+                |observed| drain_member(observed, FOLLOWER, "FarBehind"),
+                NO_DECISION,
+            ),
+            // A restart has not helped.
+            (
+                |observed| {
+                    drain_member(observed, FOLLOWER, "SlowDisk");
+                    pod_mut(observed, FOLLOWER).created = Some(minutes_ago(11));
+                },
+                NO_DECISION,
+            ),
+            // The quorum needs it.
+            (
+                |observed| {
+                    drain_member(observed, FOLLOWER, "SlowDisk");
+                    fail_member(observed, OTHER_FOLLOWER);
+                },
+                NO_DECISION,
+            ),
+            (
+                |observed| {
+                    drain_member(observed, FOLLOWER, "SlowDisk");
+                    observed.spec.repair.mode = RepairMode::Manual;
+                },
+                NO_DECISION,
+            ),
+        ],
+    },
+    TruthTable {
         rule: "RefuseRecovery",
         rows: &[
             (no_change, NO_DECISION),
@@ -1091,6 +1141,14 @@ const TABLES: &[TruthTable] = &[
                 step("MoveLeader").reconciling("VacatingNode"),
             ),
             (|observed| cordon_node_of(observed, FOLLOWER), NO_DECISION),
+            (
+                |observed| {
+                    cordon_node_of(observed, LEADER);
+                    cordon_node_of(observed, OTHER_FOLLOWER);
+                    drain_member(observed, FOLLOWER, "SlowDisk");
+                },
+                NO_DECISION,
+            ),
             // All nodes are cordoned, so there is no better leader.
             (
                 |observed| (0..3).for_each(|number| cordon_node_of(observed, number)),
@@ -1246,6 +1304,20 @@ const TABLES: &[TruthTable] = &[
         rule: "ReplaceMember",
         rows: &[
             (no_change, NO_DECISION),
+            (
+                |observed| drain_member(observed, FOLLOWER, "SlowDisk"),
+                step("Hold").reconciling("Replacing"),
+            ),
+            // On a hung disk, it does not answer after its restart.
+            (
+                |observed| {
+                    drain_member(observed, FOLLOWER, "HungDisk");
+                    observed.status.members = plan(observed).status.members;
+                    fail_member(observed, FOLLOWER);
+                    observed.spec.repair.unreachable_timeout = "1h".into();
+                },
+                step("Wait").reconciling("MemberUnhealthy"),
+            ),
             // A member that is down without a known cause is not replaced.
             (|observed| fail_member(observed, FOLLOWER), NO_DECISION),
             (

@@ -13,6 +13,7 @@ use crate::{
     Boot, Config, Error, FetchRequest, PeerStatus, Role, SoftState, Status, boundary,
     clock::Clock,
     codec,
+    failover::Failover,
     fetch::Purpose,
     inflight::Inflight,
     logger,
@@ -21,6 +22,9 @@ use crate::{
     snapshots::{Installs, SnapshotRequests},
     store::LogStore,
 };
+
+/// Maximum number of unfinished log writes. Responses wait as writes without bytes, so a hung disk would collect them.
+const MAX_UNPERSISTED_WRITES: usize = 1 << 16;
 
 /// One member of a raft group.
 ///
@@ -40,8 +44,7 @@ pub struct Driver {
     pub(crate) inflight_writes: Inflight,
     pub(crate) snapshot_installs: Installs,
     pub(crate) snapshot_requests: SnapshotRequests,
-    /// Whether a log write has been pending for an election timeout. The member then neither sends nor receives.
-    pub(crate) stalled: bool,
+    pub(crate) failover: Failover,
     /// The soft state at the last poll, to detect a change.
     pub(crate) last_soft_state: SoftState,
     /// The hard state at the last poll, to detect a change.
@@ -114,7 +117,7 @@ impl Driver {
             inflight_writes: Inflight::default(),
             snapshot_installs: Installs::default(),
             snapshot_requests: SnapshotRequests::default(),
-            stalled: false,
+            failover: Failover::default(),
             last_soft_state,
             last_hard_state,
             has_reported_soft_state: false,
@@ -129,20 +132,15 @@ impl Driver {
 
     /// Advances time by one tick of the caller's clock.
     ///
-    /// `oldest_append_age_ticks` is the age of the oldest [`crate::Append`] that is not yet reported as persisted, or 0
-    /// if there is none. Once it reaches an election timeout, this member is stalled: it does not tick, send, vote or
-    /// accept messages. This keeps a member with a hung disk from staying leader forever. The stall ends with a tick
-    /// with a lower age, or when everything is persisted.
-    ///
     /// At most half an election timeout of ticks counts between two calls of [`Driver::poll`].
-    pub fn tick(&mut self, oldest_append_age_ticks: usize) {
-        self.stalled = oldest_append_age_ticks >= self.config.election_ticks;
-        if self.stalled || !self.clock.admit_tick() {
+    pub fn tick(&mut self) {
+        if !self.clock.admit_tick() {
             return;
         }
 
         self.has_ticked = true;
         self.evict_unneeded_entries();
+        self.tick_failover();
         // A removed member leaves leadership to the others, unless the only remaining voter may still depend on it.
         let must_leave_leadership = self.removals.is_self_removed && !self.is_one_of_two_voters();
 
@@ -164,10 +162,18 @@ impl Driver {
             return;
         }
 
+        // A candidate's requests leave only after its vote is durable, so a slow disk must not use up its timeout.
+        let is_writing = !self.inflight_writes.is_empty();
+        if is_writing && self.node.raft.state == StateRole::Candidate {
+            return;
+        }
+
         let elapsed = self.node.raft.election_elapsed;
         let is_only_voter = self.is_only_voter();
         if self.node.raft.promotable() && self.clock.is_election_due(elapsed, is_only_voter) {
-            if !self.may_campaign() {
+            if is_writing || !self.may_campaign() {
+                // A member that has forgotten its leader votes for others, and holds its proposals.
+                self.node.raft.leader_id = raft::INVALID_ID;
                 return;
             }
             self.clock.draw_timeout();
@@ -207,7 +213,7 @@ impl Driver {
 
     /// Whether raft-rs can campaign without a panic. No snapshot may be pending, and every committed membership change
     /// must be applied. A single voter wins at once, so all its entries must also be durable.
-    fn may_campaign(&self) -> bool {
+    pub(crate) fn may_campaign(&self) -> bool {
         if self.snapshot_installs.is_pending() {
             return false;
         }
@@ -226,20 +232,18 @@ impl Driver {
             && (!self.is_only_voter() || (is_idle && log.persisted == log.last_index()))
     }
 
-    /// Whether a log write has been pending for so long that this member has stopped participating.
-    pub fn is_stalled(&self) -> bool {
-        self.stalled
-    }
-
-    pub(crate) fn check_not_removed_or_stalled(&self) -> Result<(), Error> {
+    pub(crate) fn check_not_removed(&self) -> Result<(), Error> {
         if self.removals.is_self_removed {
             return Err(Error::Removed);
         }
-        if self.stalled {
-            Err(Error::Stalled)
-        } else {
-            Ok(())
-        }
+        Ok(())
+    }
+
+    /// Whether the log must take no more writes, because more than `max_bytes` or too many writes wait for the disk.
+    pub(crate) fn is_disk_behind(&self, max_bytes: usize) -> bool {
+        let unstable_bytes = self.node.raft.raft_log.unstable.entries_size;
+        self.inflight_writes.bytes() + unstable_bytes > max_bytes
+            || self.inflight_writes.len() >= MAX_UNPERSISTED_WRITES
     }
 
     /// Proposes entries in this order. A follower forwards them to the leader. Success does not mean that they will be
@@ -248,7 +252,7 @@ impl Driver {
     /// # Errors
     /// Nothing was proposed. [`Error::Overloaded`] and [`Error::Transferring`] are temporary.
     pub fn propose(&mut self, entries: Vec<Bytes>) -> Result<(), Error> {
-        self.check_not_removed_or_stalled()?;
+        self.check_not_removed()?;
         if entries.is_empty() {
             return Ok(());
         }
@@ -298,7 +302,7 @@ impl Driver {
     /// As [`Driver::propose`]; [`Error::ConfChangePending`] when this member is the leader and an earlier change is not
     /// yet applied. A follower gets no such error: its leader silently drops the forwarded change.
     pub fn propose_conf_change(&mut self, change: &raftpb::ConfChange) -> Result<(), Error> {
-        self.check_not_removed_or_stalled()?;
+        self.check_not_removed()?;
         let entry =
             codec::conf_change_entry(change).map_err(|problem| self.malformed_input(problem))?;
         let raft = &self.node.raft;
@@ -318,6 +322,12 @@ impl Driver {
         if self.is_leaderless() {
             // Refuse here: the caller retries on each tick, and raft would print a log line for every dropped attempt.
             return Err(Error::NoLeader);
+        }
+        if self.is_leader_silent() {
+            return Err(Error::NoLeader);
+        }
+        if self.is_leader_disk_behind() {
+            return Err(Error::Overloaded);
         }
 
         // While nothing is uncommitted, a proposal of any size is accepted.
@@ -343,7 +353,7 @@ impl Driver {
     }
 
     /// Whether raft drops requests because there is no leader.
-    fn is_leaderless(&self) -> bool {
+    pub(crate) fn is_leaderless(&self) -> bool {
         let raft = &self.node.raft;
         match raft.state {
             StateRole::Leader => false,
@@ -397,9 +407,6 @@ impl Driver {
     /// # Errors
     /// The message was dropped. The caller must act only if [`Error::is_fatal`].
     pub fn step(&mut self, message: raftpb::Message) -> Result<(), Error> {
-        if self.stalled {
-            return Err(Error::Stalled);
-        }
         let from = message.from.unwrap_or_default();
         if self.removals.peers.contains(&from) {
             return Err(Error::RemovedPeer(from));
@@ -415,15 +422,27 @@ impl Driver {
                 self.reads.queue_forwarded_read(message);
                 return Ok(());
             }
-            MessageType::MsgAppend if !message.entries.is_empty() => {
-                let unstable_bytes = self.node.raft.raft_log.unstable.entries_size;
-                if self.inflight_writes.bytes() + unstable_bytes > self.config.max_unpersisted_bytes
-                {
-                    return Err(Error::DiskBehind);
-                }
+            MessageType::MsgAppend
+                if !message.entries.is_empty()
+                    && self.is_disk_behind(self.config.max_unpersisted_bytes) =>
+            {
+                return Err(Error::DiskBehind);
+            }
+            MessageType::MsgAppend
+            | MessageType::MsgRequestVote
+            | MessageType::MsgRequestPreVote
+                if self.is_disk_behind(usize::MAX) =>
+            {
+                return Err(Error::DiskBehind);
             }
             MessageType::MsgSnapshot => return self.step_snapshot(message),
-            MessageType::MsgPropose if self.is_leaderless() => return Err(Error::NoLeader),
+            MessageType::MsgPropose if !self.accepts_forwarded_proposals() => {
+                return self.hold_proposal(message);
+            }
+            MessageType::MsgRequestPreVote => {
+                self.step_pre_vote(message);
+                return Ok(());
+            }
             // A follower would forward the transfer request, and raft-rs panics if a forwarded message has a term.
             MessageType::MsgTransferLeader if self.node.raft.state != StateRole::Leader => {
                 return Err(Error::NoLeader);
@@ -470,9 +489,6 @@ impl Driver {
     pub fn report_persisted(&mut self, number: u64) {
         let finished = self.inflight_writes.finish(number);
         self.durable_term = finished.term.unwrap_or(self.durable_term);
-        if self.inflight_writes.is_empty() {
-            self.stalled = false;
-        }
         if let Some(ready_number) = finished.number {
             self.node.on_persist_ready(ready_number);
             let persisted = self.node.raft.raft_log.persisted;
@@ -565,7 +581,7 @@ impl Driver {
     /// Transfers leadership to the voter `to`, once it has all entries. Proposals are rejected meanwhile, and the
     /// transfer is aborted after an election timeout. A follower forwards the request to its leader.
     pub fn transfer_leader(&mut self, to: u64) {
-        if self.check_not_removed_or_stalled().is_ok()
+        if self.check_not_removed().is_ok()
             && to != self.node.raft.leader_id
             && !self.is_leaderless()
         {
@@ -575,7 +591,7 @@ impl Driver {
 
     /// Reports that a message to `id` could not be sent.
     pub fn report_unreachable(&mut self, id: u64) {
-        if self.check_not_removed_or_stalled().is_ok() {
+        if self.check_not_removed().is_ok() {
             self.node.report_unreachable(id);
         }
     }
@@ -588,6 +604,11 @@ impl Driver {
     /// The last entry known to be committed. This member may not have written or applied it yet.
     pub fn commit(&self) -> u64 {
         self.node.raft.raft_log.committed
+    }
+
+    /// The current term.
+    pub fn term(&self) -> u64 {
+        self.node.raft.term
     }
 
     /// A summary of the node's state.
@@ -613,7 +634,6 @@ impl Driver {
             last_index: raft.raft_log.last_index(),
             persisted: raft.raft_log.persisted,
             transferee: raft.lead_transferee.unwrap_or_default(),
-            stalled: self.stalled,
             removed: self.removals.is_self_removed,
             peers: peers.collect(),
         }

@@ -18,9 +18,6 @@ pub enum Error {
     /// An earlier membership change is not applied yet. Raft allows only one pending change.
     #[error("raft: another membership change is not applied yet")]
     ConfChangePending,
-    /// A log write has been pending for an election timeout, so this member has stopped sending and receiving.
-    #[error("raft: the log's disk is stalled")]
-    Stalled,
     /// This member was removed from the cluster.
     #[error("raft: this member was removed")]
     Removed,

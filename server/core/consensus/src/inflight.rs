@@ -39,6 +39,17 @@ impl Inflight {
         self.writes.is_empty()
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.writes.len()
+    }
+
+    /// The number of the oldest write that is not durable.
+    pub(crate) fn oldest_unfinished(&self) -> Option<u64> {
+        self.writes
+            .get(self.durable_count)
+            .map(|write| write.number)
+    }
+
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }

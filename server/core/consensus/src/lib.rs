@@ -2,7 +2,7 @@
 //!
 //! Owns: the raft-rs node in its asynchronous mode, the conversion between etcd's messages and those of raft-rs, the
 //! entry cache, the election timer, the validation of incoming messages, the steps of sending and receiving a snapshot,
-//! and the rule that a member with a hung disk stops sending and receiving.
+//! fast failover, and the verdict on this member's health.
 //!
 //! Must never know: sockets, files, threads, real time, async runtimes, what an entry's or a snapshot's data mean.
 //!
@@ -16,7 +16,9 @@ mod clock;
 mod codec;
 mod driver;
 mod error;
+mod failover;
 mod fetch;
+pub mod health;
 mod inflight;
 mod logger;
 mod membership;

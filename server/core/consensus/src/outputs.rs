@@ -19,10 +19,7 @@ impl Driver {
     /// Returns the next batch of work, if there is any.
     pub fn poll(&mut self) -> Option<Output> {
         self.clock.record_poll();
-        if self.stalled {
-            return None;
-        }
-
+        self.release_held_proposals();
         self.reads.pass_to_raft(&mut self.node);
         let mut output = Output {
             install: self.take_snapshot_to_install(),

@@ -184,7 +184,7 @@ impl Driver {
     /// caller. Other errors are temporary: the driver asks again if the member still needs a snapshot.
     pub fn offer_snapshot(&mut self, to: u64, snapshot: Snapshot) -> Result<(), Error> {
         self.snapshot_requests.remove_request(to);
-        self.check_not_removed_or_stalled()?;
+        self.check_not_removed()?;
         let metadata = snapshot.metadata.as_ref();
         boundary::check_metadata(metadata).map_err(|problem| self.malformed_input(problem))?;
         let snapshot =
@@ -259,8 +259,6 @@ impl Driver {
         if !ok {
             self.snapshot_requests.remove_request(id);
         }
-        // Pass the result on even while this member is stalled. It is reported only once, and a leader that missed it
-        // would never send that member anything again.
         let status = if ok {
             SnapshotStatus::Finish
         } else {

@@ -5,6 +5,7 @@ mod chaos;
 mod cluster;
 mod disk;
 mod election;
+mod failover;
 mod log;
 mod membership;
 mod reads;

@@ -199,8 +199,6 @@ pub struct Status {
     pub persisted: u64,
     /// The leadership transferee, or 0 if there is no transfer.
     pub transferee: u64,
-    /// Whether this member has stopped sending and receiving because its disk hangs.
-    pub stalled: bool,
     /// Whether this member was removed: see [`crate::Driver::apply_conf_change`].
     pub removed: bool,
     /// All members, this one included, sorted by ID. Only a leader knows the progress of the others.

@@ -143,6 +143,7 @@ errors! {
     AppliedWithoutResponse, ResourceExhausted, "cairn: the request was applied, but its response is larger than the server's memory for clients; return fewer keys, or raise --cairn-client-memory-bytes";
     // These have the code with which clients try another endpoint. The request had no effect.
     Standby, Unavailable, "cairn: this is a standby, which serves only serializable reads and watches";
+    MemberUnhealthy, Unavailable, "cairn: this member is unhealthy; use another member";
     NoCopy, Unavailable, "cairn: this is a standby that has no copy yet";
     Fenced, Unavailable, "cairn: this cluster is fenced, because another site takes over or has taken over";
     FenceIsNoAlarm, FailedPrecondition, "cairn: this alarm is the fence between two sites; 'cairn standby cancel' lifts it if that is safe";

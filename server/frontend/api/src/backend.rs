@@ -26,7 +26,7 @@ use proto::{
 use state::{AuthReply, Error};
 use tokio::sync::mpsc;
 
-use crate::{Caller, Interceptor, Meter, SlowThresholds, SnapshotFile};
+use crate::{Caller, Interceptor, Meter, SlowThresholds, SnapshotFile, eviction::Eviction};
 
 /// The cancel reason of a watcher whose user may not read its keys, formatted as a Go gRPC error.
 pub const PERMISSION_DENIED: &str =
@@ -179,6 +179,10 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn metrics(&self) -> String;
     /// Whether load balancers should send clients to this member.
     fn is_serving(&self) -> bool;
+    /// Whether this member drains its clients.
+    fn eviction(&self) -> &Arc<Eviction>;
+    /// Describes why this member is unhealthy, if it is.
+    fn health_problem(&self) -> Option<String>;
     /// Whether calls must identify their user, because authentication is enabled. Cheap to read.
     fn needs_credentials(&self) -> bool;
     /// Waits until this member has applied every entry that was committed when the call began.

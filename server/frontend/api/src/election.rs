@@ -146,7 +146,8 @@ impl<B: KvBackend + LeaseBackend> Election for ElectionService<B> {
         request: Request<LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
         let caller_backend = self.caller_backend(&request).await?;
-        let raft_leader_monitor = RaftLeaderMonitor::new(&self.backend, request.metadata());
+        let must_end = RaftLeaderMonitor::new(&self.backend, request.metadata())
+            .wait_or_evict(&self.backend, |_| true);
         let prefix = queue_prefix(&request.into_inner().name);
         let memory_hold = self
             .backend
@@ -159,7 +160,7 @@ impl<B: KvBackend + LeaseBackend> Election for ElectionService<B> {
             let _memory_hold = memory_hold;
             let status = tokio::select! {
                 () = send_leaders => return,
-                status = raft_leader_monitor.wait() => status,
+                status = must_end => status,
                 () = sender.closed() => return,
             };
             // The send fails only if the client has disconnected.

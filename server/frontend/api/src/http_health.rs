@@ -121,8 +121,18 @@ async fn find_health_problem<B: KvBackend>(
     if !serializable && backend.member_state().leader == 0 {
         return Some("RAFT NO LEADER".to_owned());
     }
+    if !serializable && let Some(problem) = drain_reason(backend) {
+        return Some(problem);
+    }
     let error = read_one_key(backend, serializable).await.err()?;
     Some(format!("RANGE ERROR:{error}"))
+}
+
+fn drain_reason<B: KvBackend>(backend: &B) -> Option<String> {
+    backend
+        .eviction()
+        .trouble()
+        .and_then(|_| backend.health_problem())
 }
 
 /// The alarms without the fence between two sites. That makes the linearizable read fail, with a clearer reason.
@@ -181,6 +191,9 @@ impl Check {
             }
             Self::SerializableRead | Self::LinearizableRead => {
                 let serializable = self == Self::SerializableRead;
+                if !serializable && let Some(problem) = drain_reason(backend) {
+                    return Err(problem);
+                }
                 // With this, a member stays behind its load balancer while its site is a standby, or hands over to one.
                 let accepts_standby =
                     query.first_value("standby") == Some("true") && !backend.is_superseded();

@@ -68,12 +68,12 @@ impl<B: LeaseBackend> Lease for LeaseService<B> {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+        gate::admit_even_if_blocked(&self.backend, request.metadata()).await?;
         let renewals = Box::new(KeepAliveStream {
             backend: self.backend.clone(),
             caller: Caller::from_request(&request),
             raft_leader_monitor: RaftLeaderMonitor::new(&self.backend, request.metadata())
-                .wait()
+                .wait_or_evict(&self.backend, |trouble| trouble.is_network)
                 .boxed(),
             requests: request.into_inner(),
         });

@@ -22,6 +22,7 @@ mod deadline;
 mod draining;
 mod election;
 mod endpoints;
+pub mod eviction;
 mod gate;
 mod go_errors;
 mod grpc_health;

@@ -58,7 +58,8 @@ impl<B: KvBackend> Watch for WatchService<B> {
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         gate::admit_unless_learner(&self.backend, request.metadata()).await?;
-        let raft_leader_monitor = RaftLeaderMonitor::new(&self.backend, request.metadata());
+        let must_end = RaftLeaderMonitor::new(&self.backend, request.metadata())
+            .wait_or_evict(&self.backend, |_| true);
         let (batch_sender, receiver) = mpsc::channel(BUFFERED_BATCHES);
 
         let watcher_limits = WatcherLimits {
@@ -77,7 +78,7 @@ impl<B: KvBackend> Watch for WatchService<B> {
         tokio::spawn(spans::current_span().run(async move {
             let result = tokio::select! {
                 result = serve_stream => result,
-                status = raft_leader_monitor.wait() => Err(status),
+                status = must_end => Err(status),
                 () = batch_sender.closed() => Ok(()),
             };
             if let Err(status) = result {

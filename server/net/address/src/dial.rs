@@ -258,7 +258,9 @@ impl Service<Uri> for Connector {
         {
             let connect_timeout = self.timeout;
             return Box::pin(async move {
-                let dial_error = |error| io::Error::other(format!("dial unix {path}: {error}"));
+                let dial_error = |error: io::Error| {
+                    io::Error::new(error.kind(), format!("dial unix {path}: {error}"))
+                };
                 match timeout(connect_timeout, UnixStream::connect(&path)).await {
                     Ok(stream) => Ok(TokioIo::new(Stream::Unix(stream.map_err(dial_error)?))),
                     Err(_) => Err(format!("dial unix {path}: i/o timeout").into()),

@@ -17,10 +17,28 @@ pub type HotReply = Result<[Bytes; 3], Box<HeaderMap>>;
 /// A hot call in progress. It is dropped if the client cancels it.
 pub type HotCall = Pin<Box<dyn Future<Output = HotReply> + Send>>;
 
+/// What becomes of a request. All but the first also shut the connection down gracefully.
+#[derive(Debug, PartialEq)]
+pub enum Admission {
+    /// It is served.
+    Serve,
+    /// It is served, and the client needs a new connection for the next one.
+    ServeLast,
+    /// It is refused with REFUSED_STREAM, which gRPC libraries retry once.
+    Refuse,
+    /// It fails with these headers of a gRPC status.
+    Fail(Box<HeaderMap>),
+}
+
 /// Answers the requests of one connection.
 pub trait Service {
     /// The body of a response. The connection's task polls it, but not while its previous chunk is unsent.
     type Body: http_body::Body<Data = Bytes> + Unpin + Send + 'static;
+
+    /// Decides on a request before it starts. `body` is empty, except for a hot call.
+    fn admit(&self, _head: &Head, _body: &[u8]) -> Admission {
+        Admission::Serve
+    }
 
     /// Whether a request may be a hot call. The driver then waits briefly for its whole body.
     fn is_hot(&self, head: &Head) -> bool;

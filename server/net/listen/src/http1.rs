@@ -15,7 +15,7 @@ use std::{
 use axum::body::Body;
 use budget::{Client, UnreadResponse};
 use bytes::{Buf, Bytes};
-use http::Request;
+use http::{HeaderValue, Request, header::CONNECTION};
 use hyper::{
     body::{Body as HttpBody, Frame, Incoming, SizeHint},
     server::conn::http1::Builder,
@@ -47,12 +47,20 @@ pub(super) async fn serve(
         let call = activity.begin_call();
         let budget_account = service.budget_account.clone();
         let response = service.route(request.map(Body::new));
+        let is_draining = service.is_draining();
         async move {
-            let response = response.await.map(|body| BudgetedBody {
+            let mut response = response.await.map(|body| BudgetedBody {
                 body,
                 budget_account,
                 _call: call,
             });
+            // A load balancer sends the next connection to another member.
+            if is_draining {
+                response
+                    .headers_mut()
+                    .entry(CONNECTION)
+                    .or_insert(HeaderValue::from_static("close"));
+            }
             Ok::<_, Infallible>(response)
         }
     });

@@ -230,9 +230,24 @@ impl Listener {
         };
 
         let result = if first_bytes == PREFACE {
+            if service.is_draining() {
+                Box::pin(tokio::time::sleep(api::eviction::HANDSHAKE_DELAY)).await;
+            }
+            let evicted = self
+                .routes
+                .eviction
+                .as_ref()
+                .map(|eviction| eviction.next_round(|_| true));
             // Wait for the stop signal in a separate task. Polling it here would take a lock shared by all.
-            let stop_waiter =
-                AbortOnDropHandle::new(tokio::spawn(async move { wait_for_stop(&mut stop).await }));
+            let stop_waiter = AbortOnDropHandle::new(tokio::spawn(async move {
+                match evicted {
+                    Some(evicted) => tokio::select! {
+                        () = wait_for_stop(&mut stop) => {}
+                        () = evicted => {}
+                    },
+                    None => wait_for_stop(&mut stop).await,
+                }
+            }));
             let stopped = async { _ = stop_waiter.await };
             http2::serve(stream, service, self.options.for_http2(uses_tls), stopped).await
         } else {

@@ -2,12 +2,15 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use api::{CommonName, HotCalls, Origin, OverTls, Remote};
+use api::{
+    CommonName, HotCalls, Origin, OverTls, Remote,
+    eviction::{Eviction, Visit},
+};
 use axum::{Router, body::Body};
 use budget::{Budget, Client, UnreadResponse};
 use bytes::Bytes;
 use http::{Extensions, Request, Response};
-use http2::{Head, HotCall, RequestBody, Reservation};
+use http2::{Admission, Head, HotCall, RequestBody, Reservation};
 use spans::LocalAddress;
 use tower::ServiceExt;
 
@@ -20,6 +23,8 @@ pub struct Routes {
     pub hot: Option<Arc<dyn HotCalls>>,
     /// The memory budget, which counts large responses until the client has read them.
     pub budget: Option<Budget>,
+    /// Sends clients away while the member is unhealthy.
+    pub eviction: Option<Arc<Eviction>>,
 }
 
 impl From<Router> for Routes {
@@ -28,6 +33,7 @@ impl From<Router> for Routes {
             router,
             hot: None,
             budget: None,
+            eviction: None,
         }
     }
 }
@@ -39,6 +45,7 @@ pub(super) struct Service {
     /// This connection's account in the memory budget.
     pub budget_account: Option<Arc<Client>>,
     pub remote_end: Peer,
+    visit: Option<Visit>,
 }
 
 impl Service {
@@ -47,8 +54,19 @@ impl Service {
             router: routes.router.clone(),
             hot: routes.hot.clone(),
             budget_account: routes.budget.as_ref().map(Budget::add_client),
+            visit: routes
+                .eviction
+                .clone()
+                .map(|eviction| Visit::new(eviction, remote_end.remote.map(|remote| remote.ip()))),
             remote_end,
         }
+    }
+
+    /// Whether the member sends its clients away.
+    pub fn is_draining(&self) -> bool {
+        self.visit
+            .as_ref()
+            .is_some_and(|visit| visit.eviction.trouble().is_some())
     }
 
     /// Passes a request to the router.
@@ -67,6 +85,12 @@ impl Service {
 
 impl http2::Service for Service {
     type Body = Body;
+
+    fn admit(&self, head: &Head, body: &[u8]) -> Admission {
+        self.visit
+            .as_ref()
+            .map_or(Admission::Serve, |visit| visit.admit(head, body))
+    }
 
     fn is_hot(&self, head: &Head) -> bool {
         self.hot.as_ref().is_some_and(|hot| hot.is_hot(head))

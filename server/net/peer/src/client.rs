@@ -1,6 +1,7 @@
 //! The HTTP client for other members: short calls, and the bodies of streams.
 
 use std::{
+    io,
     net::IpAddr,
     sync::Arc,
     time::{Duration, Instant},
@@ -39,6 +40,35 @@ pub(crate) const CLUSTER_ID_HEADER: &str = "x-etcd-cluster-id";
 /// The header with the format of engine files. In a probe response it is the format that a member accepts; in a
 /// snapshot it is the format of the body. etcd and earlier versions of Cairn ignore it and do not send it.
 pub(crate) const ENGINE_FORMAT_HEADER: &str = "cairn-engine-format";
+
+/// The header of a probe response with the member's health. etcd and earlier versions of Cairn do not send it.
+pub(crate) const HEALTH_HEADER: &str = "cairn-health";
+
+/// Why a request got no response.
+#[derive(Debug, Default)]
+pub struct CallError {
+    /// The error with its causes.
+    pub text: String,
+    /// Whether no connection was made, so that the member cannot have received the request.
+    pub is_unsent: bool,
+    /// Whether the member's host refused the connection.
+    pub is_refused: bool,
+}
+
+impl From<String> for CallError {
+    fn from(text: String) -> Self {
+        Self {
+            text,
+            ..Self::default()
+        }
+    }
+}
+
+impl From<CallError> for String {
+    fn from(error: CallError) -> Self {
+        error.text
+    }
+}
 
 /// The body of a request: a few bytes in memory, or a snapshot that is streamed while it is produced.
 pub(crate) type RequestBody = UnsyncBoxBody<Bytes, std::io::Error>;
@@ -111,7 +141,7 @@ impl Client {
     pub(crate) async fn send(
         &self,
         request: Request<RequestBody>,
-    ) -> Result<Response<Incoming>, String> {
+    ) -> Result<Response<Incoming>, CallError> {
         tokio::time::timeout(CALL_TIMEOUT, self.send_without_timeout(request))
             .await
             .map_err(|_| "no answer in time".to_owned())?
@@ -121,18 +151,25 @@ impl Client {
     pub(crate) async fn send_without_timeout(
         &self,
         mut request: Request<RequestBody>,
-    ) -> Result<Response<Incoming>, String> {
+    ) -> Result<Response<Incoming>, CallError> {
         let uri = request.uri().clone();
         set_host_header(&uri, request.headers_mut());
         self.http.request(request).await.map_err(|error| {
             // hyper's own text is generic, so append the whole chain of causes.
             let mut text = error.to_string();
             let mut source = std::error::Error::source(&error);
+            let mut is_refused = false;
             while let Some(cause) = source {
+                let kind = cause.downcast_ref::<io::Error>().map(io::Error::kind);
+                is_refused |= kind == Some(io::ErrorKind::ConnectionRefused);
                 text = format!("{text}: {cause}");
                 source = cause.source();
             }
-            text
+            CallError {
+                text,
+                is_unsent: error.is_connect(),
+                is_refused,
+            }
         })
     }
 
@@ -143,7 +180,7 @@ impl Client {
         url: &str,
         path: &str,
         body: Vec<u8>,
-    ) -> Result<(StatusCode, http::HeaderMap, Bytes), String> {
+    ) -> Result<(StatusCode, http::HeaderMap, Bytes), CallError> {
         self.call_with_token(method, url, path, body, None).await
     }
 
@@ -155,7 +192,7 @@ impl Client {
         path: &str,
         body: Vec<u8>,
         token: Option<&str>,
-    ) -> Result<(StatusCode, http::HeaderMap, Bytes), String> {
+    ) -> Result<(StatusCode, http::HeaderMap, Bytes), CallError> {
         let mut request = Request::builder()
             .method(method)
             .uri(build_uri(url, path)?)
@@ -186,7 +223,7 @@ impl Client {
                 Ok((StatusCode::OK, _, body)) => return Ok(body),
                 Ok((status, _, body)) if body.is_empty() => return Err(status.to_string()),
                 Ok((_, _, body)) => return Err(String::from_utf8_lossy(&body).trim().to_owned()),
-                Err(error) => last_error = error,
+                Err(error) => last_error = error.text,
             }
         }
         Err(last_error)
@@ -274,6 +311,19 @@ impl Client {
             }
         }
         None
+    }
+
+    /// Asks the member at `url` for its health. `None` if it runs, and reports none.
+    ///
+    /// # Errors
+    /// It did not respond.
+    pub async fn health(&self, url: &str) -> Result<Option<String>, CallError> {
+        let (_, headers, _) = self
+            .call(Method::GET, url, "/raft/probing", NO_BODY)
+            .await?;
+        Ok(headers
+            .get(HEALTH_HEADER)
+            .and_then(|value| Some(value.to_str().ok()?.to_owned())))
     }
 
     /// Asks the leader to promote a learner, on behalf of the client with this token. Returns all members.

@@ -172,7 +172,7 @@ impl Client {
         let response = self
             .send_without_timeout(request)
             .await
-            .map_err(no_answer)?;
+            .map_err(|error| no_answer(error.text))?;
         let (head, body) = response.into_parts();
         let body = Limited::new(body, MAX_RESPONSE_BYTES)
             .collect()

@@ -32,7 +32,7 @@ use proto::{
 };
 use state::{Error, Member, Version};
 
-pub use client::{Client, Probe};
+pub use client::{CallError, Client, Probe};
 pub use codec::{Decoder, StreamKind};
 pub use files::{ListedFile, read_content, read_list, write_content, write_list};
 pub use hashkv::{HashError, MemberHash};
@@ -90,6 +90,14 @@ pub trait Handler: Send + Sync + 'static {
     fn step(&self, message: Message) -> HandlerFuture<'_, ()>;
     /// Reports that a message could not be sent to the member `id`.
     fn report_unreachable(&self, id: u64);
+    /// Reports that the streams of the member `id` have closed, and that its port refuses connections.
+    fn report_down(&self, _id: u64) {}
+    /// Returns a forwarded proposal of which no byte was sent.
+    fn report_unsent(&self, _proposal: Message) {}
+    /// This member's health, for a peer that probes it.
+    fn health(&self) -> String {
+        String::new()
+    }
     /// Reports whether the member `id` received a snapshot that was sent to it.
     fn report_snapshot(&self, id: u64, ok: bool);
     /// Opens the state for a snapshot message. Its first bytes must be ready at once, because the receiver waits only a

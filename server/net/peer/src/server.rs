@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 
 use crate::{
     Transport,
-    client::{CLUSTER_ID_HEADER, ENGINE_FORMAT_HEADER},
+    client::{CLUSTER_ID_HEADER, ENGINE_FORMAT_HEADER, HEALTH_HEADER},
     codec::StreamKind,
     hashkv::{self, RequestJson},
     snapshot,
@@ -217,6 +217,7 @@ async fn handle_probe(State(transport): AppState) -> Response {
     let body = json!({ "OK": true, "Now": now }).to_string();
     let headers = [
         (header::CONTENT_TYPE.as_str(), JSON.to_owned()),
+        (HEALTH_HEADER, transport.handler.health()),
         (
             ENGINE_FORMAT_HEADER,
             transport.config.engine_format.to_string(),

@@ -127,7 +127,13 @@ async fn post_snapshot(
         headers.insert(ENGINE_FORMAT_HEADER, HeaderValue::from(own_engine_format));
     }
 
-    let response = transport.client().send_without_timeout(request);
+    let response = async {
+        transport
+            .client()
+            .send_without_timeout(request)
+            .await
+            .map_err(String::from)
+    };
     let response = wait_while_progressing(response, &sent_bytes_and_end_bit).await?;
     match response.status() {
         StatusCode::NO_CONTENT => Ok(sent_bytes_and_end_bit.load(Relaxed) & !BODY_ENDED_BIT),

@@ -21,7 +21,7 @@ use tokio::{runtime::Handle, sync::mpsc, task::JoinSet, time::timeout};
 use tracing::{debug, info, warn};
 
 use crate::{
-    Client, Config, Handler,
+    CallError, Client, Config, Handler,
     client::{CLUSTER_ID_HEADER, RequestBody, build_uri, full_body},
     codec::{Decoder, StreamKind},
     outbound::Outbound,
@@ -30,6 +30,10 @@ use crate::{
 
 /// The delay between two attempts to open a stream, as in etcd.
 const REDIAL_DELAY: Duration = Duration::from_millis(100);
+/// After a stream has closed, this many attempts follow each other quickly, to find out whether the member is down. The
+/// port of a dying process may close after its connections.
+const QUICK_REDIALS: u32 = 10;
+const QUICK_REDIAL_DELAY: Duration = Duration::from_millis(5);
 /// Maximum number of messages queued for a peer's pipeline, which sends each in an HTTP POST while no stream is open.
 const PIPELINE_CAPACITY: usize = 64;
 /// Maximum number of bytes read from the response that rejects a stream.
@@ -286,14 +290,22 @@ impl Transport {
                 continue;
             }
             // Prefer the stream. If it is not connected or is full, fall back to the pipeline of single POST requests.
-            let sent = peer
+            if !peer
                 .outbound(StreamKind::for_message(&message))
                 .send(&message)
-                || peer.pipeline.try_send(message).is_ok();
-            if !sent {
-                peer.dropped_messages.fetch_add(1, Relaxed);
-                self.handler.report_unreachable(to);
+                && let Err(full) = peer.pipeline.try_send(message)
+            {
+                self.report_failure(&peer, Some(full.into_inner()));
             }
+        }
+    }
+
+    /// Reports a message that did not arrive. `unsent` is the message, if it provably never left.
+    fn report_failure(&self, peer: &Peer, unsent: Option<Message>) {
+        peer.dropped_messages.fetch_add(1, Relaxed);
+        self.handler.report_unreachable(peer.id);
+        if let Some(proposal) = unsent.filter(|message| message.r#type() == MessageType::MsgProp) {
+            self.handler.report_unsent(proposal);
         }
     }
 
@@ -336,6 +348,7 @@ impl Transport {
 /// Keeps a stream from a member open, reconnecting as needed, and passes its messages to raft.
 async fn keep_stream_open(transport: Weak<Transport>, peer: Arc<Peer>, stream_kind: StreamKind) {
     let mut attempt = 0;
+    let mut quick_redials: u32 = 0;
     let mut last_logged_error = String::new();
     let remote_id = ids::to_text(peer.id);
     let stream_name = stream_kind.name();
@@ -346,11 +359,21 @@ async fn keep_stream_open(transport: Weak<Transport>, peer: Arc<Peer>, stream_ki
         let local_id = ids::to_text(transport.config.member_id);
         let opened = match peer.url_for_attempt(attempt) {
             Some(url) => open_stream(&transport, &peer, &url, stream_kind).await,
-            None => Err("it has no URL".to_owned()),
+            None => Err("it has no URL".to_owned().into()),
         };
+        // Only once for each closed stream: a leader that cannot be dialed may still post its messages.
+        if quick_redials > 0
+            && opened.as_ref().is_err_and(|error| error.is_refused)
+            && peer.inbound.lock().open_streams == 0
+        {
+            quick_redials = 0;
+            transport.handler.report_down(peer.id);
+        }
+        quick_redials = quick_redials.saturating_sub(1);
 
-        match opened {
+        match opened.map_err(String::from) {
             Ok(body) => {
+                let opened_at = Instant::now();
                 info!(
                     "stream-reader-type" = stream_name,
                     "local-member-id" = local_id,
@@ -368,6 +391,10 @@ async fn keep_stream_open(transport: Weak<Transport>, peer: Arc<Peer>, stream_ki
                     "lost TCP streaming connection with remote peer"
                 );
                 peer.record_stream_closed(&error);
+                // A peer that ends each stream at once must not cause a busy loop.
+                if opened_at.elapsed() > REDIAL_DELAY {
+                    quick_redials = QUICK_REDIALS;
+                }
             }
             // Log each distinct error only once, because an unreachable member is dialed ten times a second.
             Err(error) if error != last_logged_error => {
@@ -386,7 +413,12 @@ async fn keep_stream_open(transport: Weak<Transport>, peer: Arc<Peer>, stream_ki
         attempt += 1;
         // Do not keep the transport alive during the sleep.
         drop(transport);
-        tokio::time::sleep(REDIAL_DELAY).await;
+        tokio::time::sleep(if quick_redials > 0 {
+            QUICK_REDIAL_DELAY
+        } else {
+            REDIAL_DELAY
+        })
+        .await;
     }
 }
 
@@ -396,7 +428,7 @@ async fn open_stream(
     peer: &Peer,
     url: &str,
     stream_kind: StreamKind,
-) -> Result<Incoming, String> {
+) -> Result<Incoming, CallError> {
     let local_id = ids::to_text(transport.config.member_id);
     let uri = build_uri(
         url,
@@ -414,7 +446,7 @@ async fn open_stream(
         return Err(format!(
             "it runs etcd {version}, and no messages are exchanged with it: upgrade it to etcd {} or later",
             min_version.major_minor()
-        ));
+        ).into());
     }
 
     match response.status() {
@@ -422,13 +454,13 @@ async fn open_stream(
         StatusCode::GONE => {
             // The peer reports that this member was removed.
             transport.handler.report_self_removed();
-            Err("the member has been permanently removed from the cluster".to_owned())
+            Err("the member has been permanently removed from the cluster"
+                .to_owned()
+                .into())
         }
         StatusCode::NOT_FOUND => {
             let remote_id = ids::to_text(peer.id);
-            Err(format!(
-                "peer {remote_id} failed to find local node {local_id}"
-            ))
+            Err(format!("peer {remote_id} failed to find local node {local_id}").into())
         }
         status => {
             // The body has a short reason, such as a cluster ID mismatch. Wait only briefly for it.
@@ -440,7 +472,7 @@ async fn open_stream(
                 .map(|reason| reason.to_bytes())
                 .unwrap_or_default();
             let reason = String::from_utf8_lossy(&reason);
-            Err(format!("{}: {}", status, reason.trim()))
+            Err(format!("{}: {}", status, reason.trim()).into())
         }
     }
 }
@@ -496,19 +528,19 @@ async fn post_messages(
             .and_then(|uri| transport.build_request(Method::POST, uri, peer.id, body));
         let posted = match request {
             Ok(request) => transport.client.send(request).await,
-            Err(error) => Err(error),
+            Err(error) => Err(error.into()),
         };
         match posted {
             Ok(response) if response.status() == StatusCode::NO_CONTENT => {}
             Ok(response) => {
                 debug!(status = %response.status(), "a posted message was refused");
                 peer.record_failed_call();
-                transport.handler.report_unreachable(peer.id);
+                transport.report_failure(&peer, None);
             }
             Err(error) => {
-                debug!(%error, "could not post a message");
+                debug!(error = error.text, "could not post a message");
                 peer.record_failed_call();
-                transport.handler.report_unreachable(peer.id);
+                transport.report_failure(&peer, error.is_unsent.then_some(message));
             }
         }
     }

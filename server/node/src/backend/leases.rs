@@ -53,7 +53,7 @@ impl NodeBackend {
             .map_err(|_| Error::Timeout)
     }
 
-    /// Checks that this member is still the leader. While its process or disk was stalled, another member may have been
+    /// Checks that this member is still the leader. While it was paused or cut off, another member may have been
     /// elected. Leases then expire by that member's clock.
     ///
     /// # Errors
@@ -62,8 +62,7 @@ impl NodeBackend {
     pub async fn check_still_leader(&self) -> Result<(), Error> {
         if !self.shared.is_leader() {
             Err(Error::NotLeader)
-        } else if self.shared.has_raft_ticked_recently() {
-            // Raft has not been stalled, so no election can have gone unnoticed.
+        } else if self.shared.is_leader_recently_confirmed() {
             Ok(())
         } else {
             self.confirm_leadership().await
@@ -93,7 +92,9 @@ impl NodeBackend {
     /// Whether a lease is renewed without waiting for unapplied entries. While waiting for a large write, it could
     /// expire.
     fn can_renew_without_waiting(&self, id: i64) -> bool {
-        self.shared.settings.fast_lease_keep_alive && self.shared.lock_lessor().contains(id)
+        self.shared.settings.fast_lease_keep_alive
+            && !self.shared.revocations.contains(id)
+            && self.shared.lock_lessor().contains(id)
     }
 
     /// Renews a lease locally, if this member is the primary lessor.
@@ -188,6 +189,29 @@ impl NodeBackend {
         })
     }
 
+    /// Runs a request that only the leader answers and that may be repeated. An attempt ends with its term, because a
+    /// lease can expire before a call to a vanished leader times out.
+    async fn ask_leader<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let term = || self.shared.raft.term.load(Ordering::Acquire);
+        self.retry_while_leaderless(|| async {
+            let first_term = term();
+            let term_ended = async {
+                while term() == first_term {
+                    sleep(POLL_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                result = attempt() => result,
+                () = term_ended => Err(Error::NotLeader),
+            }
+        })
+        .await
+    }
+
     /// The peer client and the leader's peer URLs, for forwarding a request. `None` unless another member is the
     /// leader.
     fn remote_leader(&self) -> Option<(peer::Client, Vec<String>)> {
@@ -248,7 +272,7 @@ impl api::LeaseBackend for NodeBackend {
     async fn lease_keep_alive(&self, caller: &Caller, id: i64) -> Result<i64, Error> {
         let _span = child_spans::lease_renew(id);
         self.shared.site.check_primary()?;
-        self.retry_while_leaderless(|| async move {
+        self.ask_leader(|| async move {
             match self.remote_leader() {
                 Some((client, urls)) => {
                     self.check_may_renew(caller, id).await?;
@@ -276,7 +300,7 @@ impl api::LeaseBackend for NodeBackend {
             ReadPermit(None)
         };
         let mut response = self
-            .retry_while_leaderless(|| async move {
+            .ask_leader(|| async move {
                 match self.remote_leader() {
                     Some((client, urls)) => client.lease_time_to_live(&urls, request).await,
                     None => self.time_to_live_locally(request).await,

@@ -123,7 +123,7 @@ pub(crate) fn run(raft: Raft, inputs: &Receiver<RaftInput>) {
                 if last_tick.elapsed() >= tick {
                     raft.record_late_heartbeat(last_tick.elapsed(), tick);
                     last_tick = Instant::now();
-                    raft.tick(tick);
+                    raft.tick();
                     // A cluster of one never counts as lightly loaded, so its rounds stay in the raft thread. Only that
                     // thread may write and apply small batches itself, which saves two wake-ups instead of one.
                     let was_busy = std::mem::take(&mut raft.pending.was_busy);

@@ -75,6 +75,7 @@ pub(super) fn report_outcome(config: &Config, outcome: anyhow::Result<StopReason
 
 /// Replaces this process with a new one that has the same ID, so that no supervisor notices. Returns only on a failure.
 fn restart() -> io::Error {
+    logging::flush();
     files::restore_umask();
     // The link still works after an upgrade has replaced the file, but would name the process "exe".
     let program = env::current_exe().ok().filter(|path| path.exists());

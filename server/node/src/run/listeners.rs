@@ -1,7 +1,7 @@
 //! The ports of a member, for clients, peers and metrics. All are bound at the start, and each is served once the
 //! member can answer on it.
 
-use api::Serves;
+use api::{Backend, Serves};
 use axum::Router;
 use config::{Config, Url, is_secure};
 use listen::{BoundSockets, Options, Routes, http2_debug};
@@ -142,6 +142,7 @@ impl ClientRoutes {
                 // them.
                 hot: hot_calls.filter(|_| !http2_debug::is_enabled()),
                 budget: Some(node.budget()),
+                eviction: Some(node.backend().eviction().clone()),
             })
         };
         Ok(Self {

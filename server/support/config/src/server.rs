@@ -99,6 +99,8 @@ pub struct Config {
     pub cluster_token: String,
     /// Whether a membership change that endangers the quorum is rejected.
     pub strict_reconfig: bool,
+    /// Whether an unhealthy member sends its clients to the others.
+    pub drain_when_unhealthy: bool,
     /// The type of auth tokens.
     pub auth_token: AuthToken,
     /// The bcrypt cost of password hashes.
@@ -304,6 +306,7 @@ impl Config {
             },
             discovery,
             strict_reconfig: flags.bool("strict-reconfig-check"),
+            drain_when_unhealthy: flags.bool("cairn-drain-when-unhealthy"),
             auth_token: AuthToken::parse(&flags.text("auth-token"), &mut warnings)
                 .map_err(Error::Invalid)?,
             bcrypt_cost: flags.number("bcrypt-cost")?,

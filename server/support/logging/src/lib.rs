@@ -7,6 +7,7 @@
 //! Start reading in `init`.
 
 mod journald;
+mod queue;
 mod rotation;
 
 use std::{fmt, fs::OpenOptions, io, path::Path, sync::Mutex};
@@ -29,9 +30,12 @@ use tracing_subscriber::{
     util::SubscriberInitExt,
 };
 
-use crate::journald::Journal;
+use crate::{journald::Journal, queue::Queue};
 
-pub use crate::rotation::RotatingFile;
+pub use crate::{
+    queue::{dropped_lines, flush},
+    rotation::RotatingFile,
+};
 
 /// The flag whose value must not be logged.
 const PASSWORD_FLAG: &str = "discovery-password";
@@ -93,8 +97,20 @@ fn without_password(mut args: Vec<String>) -> Vec<String> {
     args
 }
 
-/// Sets up the configured log outputs.
+/// Sets up the configured log outputs, for a command that may wait for them.
 pub fn init(log: &Log) -> anyhow::Result<()> {
+    init_with(log, |output| Ok(BoxMakeWriter::new(Mutex::new(output))))
+}
+
+/// Like [`init`], for a server. Each output gets a thread, and lines are dropped if it falls behind. See [`flush`].
+pub fn init_queued(log: &Log) -> anyhow::Result<()> {
+    init_with(log, |output| Queue::start(output).map(BoxMakeWriter::new))
+}
+
+fn init_with(
+    log: &Log,
+    share: fn(Box<dyn io::Write + Send>) -> io::Result<BoxMakeWriter>,
+) -> anyhow::Result<()> {
     let level = match log.level.as_str() {
         "debug" => LevelFilter::DEBUG,
         "info" => LevelFilter::INFO,
@@ -106,7 +122,7 @@ pub fn init(log: &Log) -> anyhow::Result<()> {
     let mut layers = Vec::new();
     for output in &log.outputs {
         let layer = tracing_subscriber::fmt::layer()
-            .with_writer(open_output(output, log.rotation.as_ref())?);
+            .with_writer(share(open_output(output, log.rotation.as_ref())?)?);
         layers.push(layer.event_format(LineFormat::new(log.json)));
     }
 
@@ -117,14 +133,17 @@ pub fn init(log: &Log) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn open_output(output: &str, rotation: Option<&LogRotation>) -> anyhow::Result<BoxMakeWriter> {
+fn open_output(
+    output: &str,
+    rotation: Option<&LogRotation>,
+) -> anyhow::Result<Box<dyn io::Write + Send>> {
     Ok(match (output, rotation) {
-        ("default" | "stderr", _) => BoxMakeWriter::new(io::stderr),
-        ("stdout", _) => BoxMakeWriter::new(io::stdout),
-        (JOURNAL, _) => BoxMakeWriter::new(Mutex::new(Journal::open()?)),
+        ("default" | "stderr", _) => Box::new(io::stderr()),
+        ("stdout", _) => Box::new(io::stdout()),
+        (JOURNAL, _) => Box::new(Journal::open()?),
         (path, Some(rotation)) => {
             let file = RotatingFile::open(Path::new(path), rotation)?;
-            BoxMakeWriter::new(Mutex::new(file))
+            Box::new(file)
         }
         (path, None) => {
             let file = OpenOptions::new()
@@ -132,7 +151,7 @@ fn open_output(output: &str, rotation: Option<&LogRotation>) -> anyhow::Result<B
                 .append(true)
                 .open(path)
                 .with_context(|| format!("could not open the log output {path}"))?;
-            BoxMakeWriter::new(Mutex::new(file))
+            Box::new(file)
         }
     })
 }

@@ -14,6 +14,8 @@ pub(crate) struct Network {
     pub cut_links: BTreeSet<(u64, u64)>,
     /// Links that hold their messages until the given time, and then deliver them all at once.
     pub stalled_until: BTreeMap<(u64, u64), Time>,
+    /// Members whose links add between half of this latency and all of it.
+    pub slow_members: BTreeMap<u64, Time>,
     /// Lost messages per thousand.
     pub lost_permille: u32,
     /// Duplicated messages per thousand.
@@ -74,7 +76,7 @@ impl Network {
     }
 
     /// A random latency for one message, including the effects of slow and stalled links.
-    fn delay(&self, rng: &mut StdRng, link: (u64, u64), now: Time) -> Time {
+    pub fn delay(&self, rng: &mut StdRng, link: (u64, u64), now: Time) -> Time {
         let extra_latency = match self.max_extra_latency {
             0 => 0,
             max => rng.random_range(0..max),
@@ -84,7 +86,17 @@ impl Network {
             .get(&link)
             .map_or(0, |end| end.saturating_sub(now));
         let base_latency: Time = rng.random_range(100 * MICRO..2 * MILLI);
-        remaining_stall + extra_latency + base_latency
+        let slow_end = self
+            .slow_members
+            .get(&link.0)
+            .or(self.slow_members.get(&link.1));
+        let member_latency = slow_end.map_or(0, |max| rng.random_range(max / 2..*max));
+        remaining_stall + member_latency + extra_latency + base_latency
+    }
+
+    /// Whether a request and its response can pass between two members.
+    pub fn connects(&self, one: u64, other: u64) -> bool {
+        !self.cut_links.contains(&(one, other)) && !self.cut_links.contains(&(other, one))
     }
 
     /// Partitions a member from the others, in one direction or both.

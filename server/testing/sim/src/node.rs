@@ -2,14 +2,16 @@
 //! crash may happen between any two steps, and within most.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     path::Path,
     sync::Arc,
     time::Duration,
 };
 
 use bytes::Bytes;
-use consensus::{Append, Boot, Config, Driver, FetchRequest, Output, ReadReady, Role};
+use consensus::{
+    Append, Boot, Config, Driver, FetchRequest, Output, ReadReady, Role, health::Monitor,
+};
 use mvcc::{CompactionProgress, Engine, Family, KeyValueHash, MemEngine, RevisionEvents};
 use prost::Message as _;
 use proto::{
@@ -154,11 +156,14 @@ pub(crate) struct Node {
     pub incarnation: u64,
     pub disk: Disk,
     pub driver: Driver,
+    pub monitor: Monitor,
+    /// The peers that were asked for their health, and have not answered yet.
+    pub asked_peers: BTreeSet<u64>,
     pub machine: Machine<MemEngine>,
     pub watch_hub: Hub,
     pub wal: Wal<MemVfs>,
-    /// Log writes that wait for the disk, each with the time at which it was queued.
-    pub appends: VecDeque<(Append, Duration)>,
+    /// Log writes that wait for the disk.
+    pub appends: VecDeque<Append>,
     /// The last entry up to which the log is durable.
     pub synced_index: u64,
     /// Raft's requests to read entries from the log that it has evicted from its cache.
@@ -279,14 +284,15 @@ impl Node {
             ..Config::new(id)
         };
 
-        let mut hub = Hub::new(machine.published().view.revision(), FRAGMENT_BYTES);
-        hub.set_max_stream_bytes(MAX_STREAM_BYTES);
-        hub.set_max_batch_changes(MAX_BATCH_CHANGES);
-
+        let hub = small_hub(machine.published().view.revision());
+        let driver = Driver::new(config, boot).unwrap();
+        let may_drain = true;
         Ok(Self {
             id,
             incarnation,
-            driver: Driver::new(config, boot).unwrap(),
+            monitor: Monitor::new(&driver, TICK, may_drain),
+            asked_peers: BTreeSet::new(),
+            driver,
             machine,
             watch_hub: hub,
             synced_index: wal.last_index(),
@@ -423,6 +429,7 @@ impl Node {
             self.crash_point()?;
             self.handle_output(output, now, &mut outputs);
         }
+        self.monitor.observe(&self.driver, now);
         // If raft has requested no log write for a received snapshot, it has ignored the snapshot. The transfer itself
         // succeeded, so the sender still gets a positive reply.
         if let Some(PendingSnapshot { sender, .. }) = self
@@ -499,7 +506,7 @@ impl Node {
             {
                 pending.append_number = Some(append.number);
             }
-            self.appends.push_back((append, now));
+            self.appends.push_back(append);
         }
 
         if let Some(snapshot) = output.install {
@@ -510,6 +517,7 @@ impl Node {
         }
 
         for read in output.reads {
+            self.monitor.record_read(read, now);
             if let Some(round) = self.read_rounds.remove(&read.ctx) {
                 self.confirmed_reads.push((read, round.readers));
             }
@@ -574,11 +582,7 @@ impl Node {
     /// One iteration of the log thread: performs up to `max_batch` pending writes with one sync.
     pub fn write_log(&mut self, max_batch: usize) -> Result<NodeOutput, DeathCause> {
         let count = self.appends.len().min(max_batch);
-        let appends: Vec<Append> = self
-            .appends
-            .drain(..count)
-            .map(|(append, _)| append)
-            .collect();
+        let appends: Vec<Append> = self.appends.drain(..count).collect();
         let must_sync = appends.iter().any(|append| append.must_sync) && !self.skips_sync;
 
         let mut outputs = NodeOutput::default();
@@ -917,16 +921,9 @@ impl Node {
             }
         }
 
-        // Raft uses the age of the oldest pending log write to detect a hung disk.
-        let oldest_write_age_ticks = self
-            .appends
-            .front()
-            .map(|(_, queued_at)| now.saturating_sub(*queued_at))
-            .unwrap_or_default()
-            .as_nanos()
-            / TICK.as_nanos();
-        self.driver
-            .tick(usize::try_from(oldest_write_age_ticks).unwrap());
+        self.driver.tick();
+        let ctx = self.next_id();
+        self.monitor.tick(&mut self.driver, ctx, now);
 
         for (ctx, round) in &mut self.read_rounds {
             if now.saturating_sub(round.sent_at) >= READ_RETRY_INTERVAL {
@@ -935,6 +932,13 @@ impl Node {
             }
         }
     }
+}
+
+fn small_hub(revision: i64) -> Hub {
+    let mut hub = Hub::new(revision, FRAGMENT_BYTES);
+    hub.set_max_stream_bytes(MAX_STREAM_BYTES);
+    hub.set_max_batch_changes(MAX_BATCH_CHANGES);
+    hub
 }
 
 fn disk_failure(error: wal::Error) -> DeathCause {

@@ -74,6 +74,11 @@ fn invariants_hold_under_random_faults() {
         5,
         "{total}"
     );
+    let lasting_faults = total
+        .faults
+        .keys()
+        .filter(|name| name.starts_with("lasting"));
+    assert!(runs < RUNS || lasting_faults.count() == 8, "{total}");
     // Each world has one cluster version, and at least one world in five is upgraded to a second one.
     assert!(total.cluster_versions > runs + runs / 5, "{total}");
 }

@@ -1,6 +1,7 @@
 //! The simulated world: an event-driven clock, members, clients and invariants.
 
 mod hosts;
+mod lasting;
 mod recovery;
 mod sites;
 mod workload;
@@ -11,6 +12,7 @@ use std::{
 };
 
 use checker::Outcome;
+use consensus::health::Answer;
 use proto::raftpb::Message;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use state::{Member, Version, version};
@@ -46,6 +48,8 @@ const OLD_SERVER_VERSION: Version = Version::new(3, 6, 16);
 const OLD_VERSION_PROBABILITY: f64 = 0.3;
 /// Each world picks its initial number of members from this list. Repeated entries make three the most likely size.
 const INITIAL_SIZES: [u64; 8] = [1, 3, 3, 3, 3, 3, 3, 5];
+/// The share of worlds that end with faults which are not repaired.
+const LASTING_FAULT_PROBABILITY: f64 = 0.4;
 const CLIENT_COUNT: u64 = 10;
 /// The number of watch streams.
 const WATCH_CLIENT_COUNT: usize = 4;
@@ -69,6 +73,14 @@ pub(crate) enum Event {
         member: u64,
         is_accepted: bool,
     },
+    /// `member` gets the answer about the health of `peer`, or gives up.
+    PeerHealth {
+        member: u64,
+        peer: u64,
+        answer: Option<Answer>,
+    },
+    /// `member` notices that the process of `peer` is gone.
+    PeerDown { member: u64, peer: u64 },
     /// A member starts.
     Start(u64),
     /// A removed member shuts down.
@@ -212,6 +224,8 @@ pub struct World {
     pub(crate) allows_clock_jumps: bool,
     /// Whether the last phase has begun, in which faults and new requests stop so that the cluster can converge.
     is_winding_down: bool,
+    /// Whether the phase of `lasting.rs` has begun. Only then do clients leave a member that drains them.
+    has_lasting_faults: bool,
 }
 
 impl World {
@@ -246,6 +260,7 @@ impl World {
             settings,
             allows_clock_jumps,
             is_winding_down: false,
+            has_lasting_faults: false,
             rng,
         };
 
@@ -286,7 +301,15 @@ impl World {
     fn run_to_end(mut self) -> Report {
         let end = self.settings.seconds * SECOND;
         self.run_until(end.max(self.now));
+        let has_faults = self.settings.faults;
         self.recover();
+        if has_faults
+            && !self.settings.changes_sites
+            && self.rng.random_bool(LASTING_FAULT_PROBABILITY)
+        {
+            self.run_lasting_faults();
+            self.recover();
+        }
         self.check_final_state()
     }
 
@@ -331,6 +354,12 @@ impl World {
                     self.run_raft_thread(sender);
                 }
             }
+            Event::PeerHealth {
+                member,
+                peer,
+                answer,
+            } => self.record_peer_health(member, peer, answer),
+            Event::PeerDown { member, peer } => self.report_peer_down(member, peer),
             Event::Start(id) => self.start(id),
             Event::StopRemoved(id) => self.stop_removed(id),
             Event::ClientRequest { member, operation } => self.handle_request(member, operation),

@@ -57,7 +57,6 @@ struct Member {
     flushed_state: State,
     to_apply: Vec<ApplyStep>,
     disk_hangs: bool,
-    oldest_write_age_ticks: usize,
 }
 
 #[derive(Default)]
@@ -121,7 +120,6 @@ impl World {
             state,
             to_apply: Vec::new(),
             disk_hangs: false,
-            oldest_write_age_ticks: 0,
         };
         self.members.insert(id, member);
     }
@@ -164,7 +162,12 @@ impl World {
             962..970 => self.compact(id),
             970..974 => self.crash(id),
             974..980 => self.member(id).disk_hangs ^= true,
-            980..988 => {
+            // The report is often wrong.
+            980..983 => {
+                let down = self.random_member();
+                self.member(id).driver.report_down(down);
+            }
+            983..988 => {
                 let to = self.random_member();
                 self.member(id).driver.transfer_leader(to);
             }
@@ -289,7 +292,6 @@ impl World {
             return;
         }
         let append = member.writes.remove(0);
-        member.oldest_write_age_ticks = 0;
         member.disk.write(&append);
         if append.must_sync {
             member.durable_disk = member.disk.clone();
@@ -354,12 +356,7 @@ impl World {
 
     fn tick(&mut self, id: u64) {
         let member = self.member(id);
-        member.oldest_write_age_ticks = if member.writes.is_empty() {
-            0
-        } else {
-            member.oldest_write_age_ticks + 1
-        };
-        member.driver.tick(member.oldest_write_age_ticks);
+        member.driver.tick();
     }
 
     fn propose(&mut self, id: u64) {
@@ -399,7 +396,6 @@ impl World {
         let member = self.members.get_mut(&id).unwrap();
         member.writes.clear();
         member.to_apply.clear();
-        member.oldest_write_age_ticks = 0;
         member.disk = member.durable_disk.clone();
         member.state = member.flushed_state.clone();
         let received_index = member

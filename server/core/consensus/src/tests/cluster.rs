@@ -15,8 +15,6 @@ use crate::{
 
 /// How long a test waits for an election and its consequences: six election timeouts.
 pub(super) const ELECTION_TICKS: usize = 60;
-/// The argument of `Driver::tick` for a member whose log writes have all finished.
-pub(super) const NO_PENDING_WRITE: usize = 0;
 pub(super) const NORMAL_ENTRY: i32 = EntryType::EntryNormal as i32;
 
 /// The durable content of a member's log.
@@ -116,7 +114,6 @@ pub(super) struct Node {
     /// Writes that wait while the disk hangs.
     pub(super) writes: VecDeque<Append>,
     pub(super) disk_hangs: bool,
-    pub(super) oldest_write_age_ticks: usize,
     /// Entries are applied, but never reported to the driver as applied.
     pub(super) withholds_applied_reports: bool,
     /// Entries and snapshots stay queued in `steps`.
@@ -152,7 +149,6 @@ impl Node {
             disk,
             writes: VecDeque::new(),
             disk_hangs: false,
-            oldest_write_age_ticks: 0,
             withholds_applied_reports: false,
             is_apply_blocked: false,
             is_install_blocked: false,
@@ -176,7 +172,6 @@ impl Node {
     pub(super) fn restart(&mut self) {
         self.writes.clear();
         self.apply_steps.clear();
-        self.oldest_write_age_ticks = 0;
         self.soft_state = None;
         // A snapshot in the log that is not in the state machine is installed before the start.
         if let Some(snapshot) = self.disk.received_snapshot.clone()
@@ -189,12 +184,7 @@ impl Node {
     }
 
     fn tick(&mut self) {
-        self.oldest_write_age_ticks = if self.writes.is_empty() {
-            0
-        } else {
-            self.oldest_write_age_ticks + 1
-        };
-        self.driver.tick(self.oldest_write_age_ticks);
+        self.driver.tick();
     }
 
     /// Queues or performs the work of one output, and returns the messages to send.
@@ -316,7 +306,6 @@ impl Node {
             return None;
         }
         let append = self.writes.pop_front()?;
-        self.oldest_write_age_ticks = 0;
         self.disk.write(&append);
         self.driver.report_persisted(append.number);
         Some(append.then_send)

@@ -2,43 +2,41 @@ use super::cluster::*;
 use crate::{Config, Driver, Error, FetchRequest, Role};
 
 #[test]
-fn leader_with_hung_disk_is_replaced() {
+fn leader_with_hung_disk_commits_and_hands_over() {
     let mut cluster = Cluster::started(&[1, 2, 3]);
     let old_leader = cluster.leader();
+    let follower = next_member(old_leader);
     cluster.node(old_leader).disk_hangs = true;
     cluster.propose(old_leader, "a");
-    // The leader stalls only when its write has been pending for an election timeout of 10 ticks.
-    cluster.run_ticks(9);
-    assert_eq!(cluster.leader(), old_leader);
     cluster.run_ticks(ELECTION_TICKS);
-    let node = cluster.node(old_leader);
-    assert!(node.driver.status().stalled);
-    assert_eq!(node.driver.propose(vec!["x".into()]), Err(Error::Stalled));
-    assert!(node.driver.poll().is_none());
-    let leaders = cluster
-        .nodes
-        .iter()
-        .filter(|(id, _)| **id != old_leader)
-        .filter(|(_, node)| node.driver.status().role == Role::Leader);
-    let (&new_leader, _) = leaders.last().expect("a new leader");
-    cluster.propose(new_leader, "b");
-    // "a" reached both followers before the stall, so it is committed along with "b".
-    assert_eq!(cluster.node(new_leader).applied_data.len(), 2);
+    cluster.propose(follower, "b");
+    assert_eq!(cluster.node(follower).applied_data.len(), 2);
 
-    // The stalled member sends nothing. When its disk recovers, it follows the new leader.
-    cluster.sent.clear();
-    cluster.run_ticks(ELECTION_TICKS);
-    assert!(
-        cluster
-            .sent
-            .iter()
-            .all(|message| message.from != Some(old_leader))
-    );
+    cluster.node(old_leader).driver.transfer_leader(follower);
+    cluster.run_ticks(2);
+    assert_eq!(cluster.node(old_leader).driver.status().leader, follower);
+    assert!(cluster.node(old_leader).applied_data.is_empty());
     cluster.node(old_leader).disk_hangs = false;
-    cluster.run_ticks(ELECTION_TICKS);
-    assert!(!cluster.node(old_leader).driver.status().stalled);
-    assert_eq!(cluster.leader(), new_leader);
+    cluster.run_ticks(2);
     assert_eq!(cluster.agreed_applied_data(), ["a", "b"]);
+}
+
+#[test]
+fn leader_with_hung_disk_bounds_its_memory() {
+    let config = |id| Config {
+        max_unpersisted_bytes: 1000,
+        ..Config::new(id)
+    };
+    let mut cluster = Cluster::with_config(&[1, 2, 3], config);
+    cluster.run_ticks(ELECTION_TICKS);
+    let leader = cluster.leader();
+    cluster.node(leader).disk_hangs = true;
+    for _ in 0..100 {
+        cluster.propose(next_member(leader), &"x".repeat(100));
+    }
+    let driver = &mut cluster.node(leader).driver;
+    assert!(driver.inflight_writes.bytes() < 3000);
+    assert_eq!(driver.propose(vec!["x".into()]), Err(Error::Overloaded));
 }
 
 #[test]
@@ -49,7 +47,7 @@ fn tick_burst_starts_no_election() {
     let term = cluster.node(leader).driver.status().term;
     // After a pause of its process, a follower gets many ticks without a poll in between.
     for _ in 0..1000 {
-        cluster.node(follower).driver.tick(NO_PENDING_WRITE);
+        cluster.node(follower).driver.tick();
     }
     cluster.settle();
     cluster.run_ticks(5);
@@ -228,7 +226,7 @@ fn driver_boots_from_tail_and_term_runs() {
     }
     assert_eq!(applied, 118);
     // The only voter elects itself on its first tick.
-    driver.tick(NO_PENDING_WRITE);
+    driver.tick();
     assert_eq!(driver.status().role, Role::Leader);
 
     let invalid_boots = [
@@ -294,7 +292,7 @@ fn driver_boots_from_a_snapshot_alone() {
 
     let mut driver = Driver::new(Config::new(7), boot.clone()).unwrap();
     assert_eq!(driver.node.raft.raft_log.last_term(), 3);
-    driver.tick(NO_PENDING_WRITE);
+    driver.tick();
     assert_eq!(driver.status().role, Role::Leader);
     let append = driver.poll().unwrap().append.unwrap();
     assert_eq!(append.entries[0].index, Some(41));

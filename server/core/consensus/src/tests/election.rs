@@ -311,9 +311,10 @@ fn vote_before_persisted_report_is_dropped() {
 
     let node = cluster.node(candidate);
     let term = node.driver.status().term;
-    // The follower has an unfinished write. Let it time out, and grant its pre-vote.
+    // The follower has an unfinished write. Let it campaign early, and grant its pre-vote.
+    node.driver.report_down(old_leader);
     while node.driver.status().role != Role::PreCandidate {
-        node.driver.tick(NO_PENDING_WRITE);
+        node.driver.tick();
         while node.driver.poll().is_some() {}
     }
 
@@ -349,7 +350,7 @@ fn single_voter_campaigns_only_with_durable_log() {
     let node = cluster.node(follower);
     node.driver.apply_conf_change(&remove).unwrap();
     for _ in 0..ELECTION_TICKS {
-        node.driver.tick(1);
+        node.driver.tick();
         while let Some(output) = node.driver.poll() {
             node.writes.extend(output.append);
         }
@@ -371,7 +372,7 @@ fn advancing_election_clock_does_not_skip_timeout() {
     assert_eq!(driver.status().role, Role::Follower);
     let mut ticks = 0;
     while driver.status().role == Role::Follower {
-        driver.tick(NO_PENDING_WRITE);
+        driver.tick();
         while driver.poll().is_some() {}
         ticks += 1;
     }

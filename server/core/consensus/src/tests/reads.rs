@@ -78,7 +78,7 @@ fn old_heartbeat_responses_confirm_no_retried_read() {
     // Only the followers tick, as if the old leader were paused. They elect a new leader, which commits a write.
     for _ in 0..ELECTION_TICKS {
         for id in followers {
-            cluster.node(id).driver.tick(NO_PENDING_WRITE);
+            cluster.node(id).driver.tick();
         }
         cluster.settle();
     }

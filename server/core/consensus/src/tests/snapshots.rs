@@ -190,11 +190,11 @@ fn stalled_leader_accepts_snapshot_result() {
     cluster.run_ticks(2);
     assert_eq!(snapshots_sent(&cluster), 1);
     cluster.drops_message = |_| false;
-    // Stall the leader by reporting a very old write. It must still note the failure, and later send again.
-    let driver = &mut cluster.node(leader).driver;
-    driver.tick(ELECTION_TICKS);
-    assert!(driver.status().stalled);
-    driver.report_snapshot(lagging, TRANSFER_FAILED);
+    cluster.node(leader).disk_hangs = true;
+    cluster
+        .node(leader)
+        .driver
+        .report_snapshot(lagging, TRANSFER_FAILED);
     cluster.run_ticks(4);
     assert_eq!(cluster.leader(), leader);
     assert_eq!(cluster.agreed_applied_data().len(), 3);

@@ -22,8 +22,8 @@ use super::{
     spawn_policy::SpawnPolicy,
 };
 use crate::{
-    Chunk, Connection, End, ErrorCode, Event, Head, HotCall, HotReply, MAX_HOT_BYTES, Service,
-    connection::RETAINED_STREAM_CAPACITY,
+    Admission, Chunk, Connection, End, ErrorCode, Event, Head, HotCall, HotReply, MAX_HOT_BYTES,
+    Service, connection::RETAINED_STREAM_CAPACITY,
 };
 
 /// How long a request that could become a hot call (a small unary call that bypasses the router) waits for the rest of
@@ -214,9 +214,12 @@ impl<S: Service> Calls<S> {
                 continue;
             };
             if request.body.len() > MAX_HOT_BYTES || !self.service.is_hot(&request.head) {
-                self.start_handler(id, request, connection);
+                if self.admit(id, &request.head, &[], connection) {
+                    self.start_handler(id, request, connection);
+                }
             } else if request.is_body_complete {
-                let was_polled = self.start_hot(id, request, connection, now);
+                let was_polled = self.admit(id, &request.head, &request.body, connection)
+                    && self.start_hot(id, request, connection, now);
                 inline_polls += u32::from(was_polled);
             } else {
                 // The request may become a hot call, so it waits briefly for the rest of its body.
@@ -235,11 +238,31 @@ impl<S: Service> Calls<S> {
             && (deadline <= now || !self.arriving.contains_key(&id))
         {
             self.body_deadlines.pop_front();
-            if let Some(request) = self.arriving.remove(&id) {
+            if let Some(request) = self.arriving.remove(&id)
+                && self.admit(id, &request.head, &[], connection)
+            {
                 self.start_handler(id, request, connection);
             }
         }
         inline_polls
+    }
+
+    /// Asks the service whether a request may start, and ends its stream if not.
+    fn admit(&self, id: u32, head: &Head, body: &[u8], connection: &mut Connection) -> bool {
+        let admission = self.service.admit(head, body);
+        // The GOAWAY goes first, so that the client's retry avoids this connection.
+        if !matches!(admission, Admission::Serve) {
+            connection.shut_down();
+        }
+        match admission {
+            Admission::Serve | Admission::ServeLast => return true,
+            Admission::Refuse => connection.reset(id, ErrorCode::RefusedStream),
+            Admission::Fail(status) => {
+                connection.send_grpc_head(id, Some(&status));
+                connection.discard_request(id);
+            }
+        }
+        false
     }
 
     /// Starts a complete request as a hot (small unary) call. Returns true only if it was polled in this task.

@@ -143,7 +143,7 @@ pub(super) fn step(input: &[u8]) {
             Some((&TICK_TAG, rest)) => {
                 let ticks = rest.first().copied().unwrap_or(1) % 64;
                 for _ in 0..ticks {
-                    node.driver.tick(0);
+                    node.driver.tick();
                     if !node.drain_outputs_and_survive() {
                         return;
                     }

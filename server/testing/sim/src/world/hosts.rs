@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use checker::Outcome;
-use consensus::Role;
+use consensus::{Role, health::Answer};
 use mvcc::Engine;
 use proto::raftpb::{Message, MessageType};
 use rand::Rng;
@@ -132,6 +132,13 @@ impl World {
         };
         host.disk = Some(node.disk.crash(kind, entropy));
         host.paused_until = 0;
+        // Only a host that still runs refuses connections.
+        if matches!(kind, Crash::Kill) {
+            for member in self.hosts.keys().copied().collect::<Vec<_>>() {
+                let delay = self.rng.random_range(MILLI..20 * MILLI);
+                self.schedule_after(delay, Event::PeerDown { member, peer: id });
+            }
+        }
         if let Some(pending) = &node.pending_snapshot {
             // The crash breaks the connection on which the snapshot's sender waits for the result.
             self.reply_to_snapshot(
@@ -225,7 +232,11 @@ impl World {
     fn run_step(&mut self, id: u64, step: Step) -> Result<(), DeathCause> {
         let member_now = self.clock(id);
         // Batch sizes vary, and housekeeping flushes often but rarely defragments.
-        let max_batch = self.rng.random_range(1..5);
+        let mut max_batch = self.rng.random_range(1..5);
+        // With small batches, a disk that stays slow would fall behind without end. The server's are large.
+        if self.has_lasting_faults {
+            max_batch = 256;
+        }
         let should_flush = self.rng.random_bool(0.4);
         let should_defragment = self.rng.random_bool(0.02);
         let Some(node) = self.node(id) else {
@@ -236,6 +247,7 @@ impl World {
             Step::Tick => {
                 node.tick(member_now);
                 node.publish_attributes(member_now);
+                self.ask_peers(id);
             }
             Step::Write => {
                 let outputs = node.write_log(max_batch)?;
@@ -279,6 +291,66 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// Asks the other members for their health, if the member needs that.
+    fn ask_peers(&mut self, member: u64) {
+        if !self.node(member).unwrap().monitor.needs_answers() {
+            return;
+        }
+        for peer in self.hosts.keys().copied().collect::<Vec<_>>() {
+            if peer == member || !self.node(member).unwrap().asked_peers.insert(peer) {
+                continue;
+            }
+            let host = &self.hosts[&peer];
+            let is_reachable = host.paused_until <= self.now && self.network.connects(member, peer);
+            let answer = is_reachable.then(|| {
+                host.node
+                    .as_ref()
+                    .map_or(Answer::Down, |node| Answer::Report(node.monitor.report()))
+            });
+            let one_way = if is_reachable {
+                self.network.delay(&mut self.rng, (peer, member), self.now)
+            } else {
+                SECOND
+            };
+            self.schedule_after(
+                2 * one_way,
+                Event::PeerHealth {
+                    member,
+                    peer,
+                    answer,
+                },
+            );
+        }
+    }
+
+    pub(super) fn record_peer_health(&mut self, member: u64, peer: u64, answer: Option<Answer>) {
+        if self
+            .node(member)
+            .is_some_and(|node| node.asked_peers.remove(&peer))
+            && let Some(answer) = answer
+        {
+            let member_now = self.clock(member);
+            self.node(member)
+                .unwrap()
+                .monitor
+                .record_answer(peer, answer, member_now);
+        }
+    }
+
+    pub(super) fn report_peer_down(&mut self, member: u64, peer: u64) {
+        let is_awake = self
+            .hosts
+            .get(&member)
+            .is_some_and(|host| host.paused_until <= self.now);
+        if is_awake
+            && self
+                .node(member)
+                .is_some_and(|node| node.driver.report_down(peer))
+        {
+            self.run_raft_thread(member);
+        }
     }
 
     /// A leader raises the cluster version to the highest one that all members support, if it can reach them all.

@@ -57,7 +57,7 @@ impl World {
                 let node = host.node.as_deref()?;
                 let members = &node.machine.published().members;
                 let is_voter = members.get(*id).is_some_and(|member| !member.is_learner);
-                (node.serving && is_voter).then_some(*id)
+                (node.serving && is_voter && !self.is_draining(*id)).then_some(*id)
             })
             .collect()
     }
@@ -186,7 +186,10 @@ impl World {
         } else {
             Some(serving[self.rng.random_range(0..serving.len())])
         };
-        let should_reconnect = self.rng.random_bool(0.02);
+        let is_evicted = self.watch_clients[watch_client_index]
+            .member()
+            .is_some_and(|(id, _)| self.is_draining(id));
+        let should_reconnect = self.rng.random_bool(0.02) || is_evicted;
         let requests_progress = self.rng.random_bool(0.1);
 
         let now = self.now;

@@ -79,6 +79,7 @@ async fn render(request: Request) -> Result<Markup> {
     let mut alarms: Vec<_> = picture
         .statuses()
         .flat_map(|status| &status.errors)
+        .filter(|error| contract::health::reason(error).is_none())
         // The notices of the site explain a fence, and a standby without its primary.
         .filter(|error| picture.passive_site().is_none() || error.contains("NOSPACE"))
         .collect();
@@ -90,6 +91,9 @@ async fn render(request: Request) -> Result<Markup> {
             p.notice.danger { strong { "Reads fail. " } (escape(problem.as_bytes())) }
         }
         @for alarm in &alarms { (alarm_notice(alarm)) }
+        @for (name, problem) in unhealthy_members(&picture) {
+            p.notice.warning { strong { (escape(name.as_bytes())) ": " } (escape(problem.as_bytes())) }
+        }
         @for (endpoint, status) in &picture.sites {
             @if let Some(problem) = find_problem(status) {
                 p.notice.warning { strong { (escape(endpoint.as_bytes())) ": " } (escape(problem.as_bytes())) }
@@ -156,6 +160,24 @@ fn alarm_notice(alarm: &str) -> Markup {
     }
 }
 
+/// The names of the members that report bad health, or else their endpoints, with what they report.
+fn unhealthy_members(picture: &Picture) -> Vec<(&str, &str)> {
+    let found = picture.endpoints.iter().filter_map(|endpoint| {
+        let status = endpoint.status.as_ref().ok()?;
+        let problem = status
+            .errors
+            .iter()
+            .find(|error| contract::health::reason(error).is_some())?;
+        let member = picture
+            .members
+            .iter()
+            .find(|member| member.id == member_id(status));
+        let name = member.map_or(&endpoint.url, |member| &member.name);
+        Some((name.as_str(), problem.trim_start_matches("cairn: ")))
+    });
+    found.collect()
+}
+
 fn health_tile(picture: &Picture, has_alarms: bool) -> Markup {
     let (answering, asked) = (picture.statuses().count(), picture.endpoints.len());
     let passive_role = picture.passive_site().map(|status| status.role());
@@ -173,7 +195,9 @@ fn health_tile(picture: &Picture, has_alarms: bool) -> Markup {
         () if passive_role.is_some() => ("danger", "Fenced"),
         () if picture.read_problem.is_some() => ("danger", "Unavailable"),
         () if has_alarms => ("danger", "Alarm"),
-        () if answering < asked => ("warning", "Degraded"),
+        () if answering < asked || !unhealthy_members(picture).is_empty() => {
+            ("warning", "Degraded")
+        }
         // The members that were not asked may be down.
         () if answering < picture.members.len() => ("good", "Has quorum"),
         () => ("good", "Healthy"),

@@ -1,0 +1,216 @@
+//! Connects the verdict of [`consensus::health`] to clients, peers, the log and the metrics.
+
+use std::{collections::HashSet, sync::Arc, time::Duration};
+
+use api::eviction::{Eviction, Trouble};
+use consensus::health::{Answer, Monitor, Reason, Report, Verdict};
+use futures::future::select_ok;
+use metrics::Text;
+use parking_lot::Mutex;
+use tokio::{
+    sync::watch,
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+use tracing::{info, warn};
+
+use crate::{raft::RaftInput, shared::Shared};
+
+/// Clients are sent away again after this time, and whenever the drain has lasted twice as long. A load balancer brings
+/// some of them back until it has noticed that the member is not ready.
+const SECOND_ROUND_AFTER: Duration = Duration::from_secs(5);
+/// A single member writes its log in the raft thread. After this many election timeouts without a tick, that hangs.
+const HUNG_RAFT_ELECTION_TIMEOUTS: u32 = 5;
+
+#[derive(Default)]
+pub(crate) struct Health {
+    pub eviction: Arc<Eviction>,
+    state: Mutex<State>,
+    needs_answers: watch::Sender<bool>,
+}
+
+#[derive(Default)]
+struct State {
+    verdict: Verdict,
+    report: Report,
+    updated_at: Option<Duration>,
+    /// When the drain began, and after how much of it the next round is due.
+    drain: Option<(Duration, Duration)>,
+}
+
+/// Publishes the verdict of a tick.
+pub(crate) fn publish(shared: &Shared, monitor: &Monitor) {
+    let (health, now) = (&shared.health, shared.now());
+    let mut verdict = monitor.verdict();
+    // A superseded site serves reads and logins without a quorum.
+    verdict.is_draining &= !shared.site.is_superseded();
+    let needs_answers = monitor.needs_answers();
+    health
+        .needs_answers
+        .send_if_modified(|old| std::mem::replace(old, needs_answers) != needs_answers);
+
+    let mut state = health.state.lock();
+    let previous = std::mem::replace(&mut state.verdict, verdict);
+    state.report = monitor.report();
+    state.updated_at = Some(now);
+    if verdict.is_draining {
+        let trouble = Trouble {
+            is_blocked: verdict.is_blocked,
+            is_network: verdict.reason.is_some_and(Reason::is_network),
+        };
+        let is_worse = health.eviction.trouble().is_some_and(|old| {
+            (trouble.is_blocked && !old.is_blocked) || (trouble.is_network && !old.is_network)
+        });
+        let (began, due_after) = state.drain.get_or_insert((now, Duration::ZERO));
+        let is_due = now >= *began + *due_after;
+        if is_due {
+            *due_after = SECOND_ROUND_AFTER.max(2 * *due_after);
+        }
+        health.eviction.update(Some(trouble), is_due || is_worse);
+    } else if state.drain.take().is_some() {
+        let begins_round = false;
+        health.eviction.update(None, begins_round);
+    }
+    drop(state);
+
+    if (notable_reason(verdict), verdict.is_draining)
+        != (notable_reason(previous), previous.is_draining)
+    {
+        match notable_reason(verdict) {
+            Some(reason) => warn!(
+                ?reason,
+                cause = explain(reason),
+                draining = verdict.is_draining,
+                "member is unhealthy"
+            ),
+            None => info!("member is no longer worse off than the others"),
+        }
+    }
+}
+
+/// The reason, unless the whole cluster lacks a leader. Status and log have etcd's words for that.
+fn notable_reason(verdict: Verdict) -> Option<Reason> {
+    verdict
+        .reason
+        .filter(|reason| verdict.is_draining || *reason != Reason::NoLeader)
+}
+
+fn explain(reason: Reason) -> &'static str {
+    match reason {
+        Reason::NoLeader => "it is cut off from the leader or the quorum",
+        Reason::HungDisk => "a write to its disk hangs",
+        Reason::SlowDisk => "its disk is much slower than those of the others",
+        Reason::StalledApply => "it applies no entries, probably because its data disk hangs",
+        Reason::SlowNetwork => "its network loses or delays packets, or it gets too little CPU",
+        Reason::FarBehind => "it applies entries long after the others",
+    }
+}
+
+fn verdict(shared: &Shared) -> Verdict {
+    let state = shared.health.state.lock();
+    let limit = HUNG_RAFT_ELECTION_TIMEOUTS * shared.settings.election_timeout;
+    let is_hung = state.updated_at.is_some_and(|at| shared.now() > at + limit)
+        && shared.published.load().members.len() == 1;
+    Verdict {
+        reason: state.verdict.reason.or(is_hung.then_some(Reason::HungDisk)),
+        ..state.verdict
+    }
+}
+
+/// The error for the member's status.
+pub(crate) fn problem(shared: &Shared) -> Option<String> {
+    let verdict = verdict(shared);
+    let reason = notable_reason(verdict)?;
+    Some(contract::health::status_error(
+        &format!("{reason:?}"),
+        explain(reason),
+        verdict.is_draining,
+    ))
+}
+
+pub(crate) fn write_metrics(shared: &Shared, text: &mut Text) {
+    let verdict = verdict(shared);
+    let name = "cairn_member_unhealthy";
+    text.family(
+        name,
+        "gauge",
+        "1 for the reason why this member is unhealthy.",
+    );
+    for reason in Reason::ALL {
+        text.value(
+            name,
+            &format!("reason=\"{reason:?}\""),
+            f64::from(verdict.reason == Some(reason)),
+        );
+    }
+    text.gauge(
+        "cairn_member_draining",
+        "1 while this member sends its clients to the others.",
+        f64::from(verdict.is_draining),
+    );
+}
+
+/// This member's report, such as `well=true delay-us=1200`. Readers ignore further fields.
+pub(crate) fn format_report(shared: &Shared) -> String {
+    let Report { is_well, delay } = shared.health.state.lock().report;
+    format!("well={is_well} delay-us={}", delay.as_micros())
+}
+
+fn parse_report(text: &str) -> Option<Report> {
+    let field = |name| text.split(' ').find_map(|field| field.strip_prefix(name));
+    Some(Report {
+        is_well: field("well=")?.parse().ok()?,
+        delay: Duration::from_micros(field("delay-us=")?.parse().ok()?),
+    })
+}
+
+/// Asks a member for its report. `None` if it is silent for `limit`.
+pub(crate) async fn ask(shared: &Shared, id: u64, limit: Duration) -> Option<Answer> {
+    let client = shared.transport()?.client();
+    let urls = shared.published.load().members.get(id)?.peer_urls.clone();
+    if urls.is_empty() {
+        return None;
+    }
+    let calls = urls.iter().map(|url| Box::pin(client.health(url)));
+    match timeout(limit, select_ok(calls)).await.ok()? {
+        Ok((text, _)) => Some(
+            text.as_deref()
+                .and_then(parse_report)
+                .map_or(Answer::NoReport, Answer::Report),
+        ),
+        Err(error) => error.is_refused.then_some(Answer::Down),
+    }
+}
+
+/// Asks the other voters once a tick, while the monitor needs their answers.
+pub(crate) async fn ask_peers(shared: Arc<Shared>) {
+    let mut needs_answers = shared.health.needs_answers.subscribe();
+    let mut calls = JoinSet::new();
+    let mut asked = HashSet::new();
+    while needs_answers.wait_for(|is_needed| *is_needed).await.is_ok() {
+        while let Some(Ok(id)) = calls.try_join_next() {
+            asked.remove(&id);
+        }
+        for id in shared
+            .published
+            .load()
+            .members
+            .voters()
+            .map(|voter| voter.id)
+        {
+            if id != shared.settings.member_id && asked.insert(id) {
+                let shared = Arc::clone(&shared);
+                calls.spawn(async move {
+                    if let Some(answer) =
+                        ask(&shared, id, 2 * shared.settings.election_timeout).await
+                    {
+                        // Fails only during shutdown.
+                        let _ = shared.to_raft.send(RaftInput::PeerHealth(id, answer));
+                    }
+                    id
+                });
+            }
+        }
+        sleep(shared.settings.tick).await;
+    }
+}
