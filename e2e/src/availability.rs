@@ -32,6 +32,8 @@ pub enum Fault {
     LostPackets(u32),
     /// Packets reach it, and none leave it.
     OneWay,
+    /// A firewall rejects its packets, so that connections are refused.
+    Rejected,
     /// It runs for this percentage of the time.
     Throttled(u32),
     /// Its process is killed.
@@ -148,6 +150,13 @@ impl Bed {
                 }
             }
             Fault::OneWay => drop_packets(format!("saddr {address}")),
+            Fault::Rejected => {
+                for end in ["saddr", "daddr"] {
+                    run(&format!(
+                        "nft add rule ip faults input ip {end} {address} ip protocol tcp reject"
+                    ));
+                }
+            }
             Fault::Throttled(percent) => {
                 let (stop, stopped) = mpsc::channel();
                 let (pid, running) = (Pid::from_raw(pid as i32), THROTTLE_PERIOD * percent / 100);

@@ -167,7 +167,7 @@ async fn watches_leave_a_hung_disk_beside_etcd() {
 #[tokio::test]
 async fn clients_leave_a_member_that_is_cut_off_and_return() {
     let (mut bed, client) =
-        assert_clients_leave(&THREE, go(), &[(1, Fault::OneWay, "NoLeader")]).await;
+        assert_clients_leave(&THREE, go(), &[(1, Fault::Rejected, "NoLeader")]).await;
     bed.heal();
     wait_for_reason(&bed.servers[1], None).await;
     let healed = unix_millis();
@@ -210,6 +210,35 @@ async fn java_leaves_a_slow_member() {
 }
 
 #[tokio::test]
+async fn watches_outlast_a_partition_of_all() {
+    let mut bed = Bed::start(&THREE, &[]).await;
+    let client = bed.start_client(go(), &ALL);
+    for member in ALL {
+        bed.inject(member, Fault::OneWay);
+    }
+    for server in &bed.servers {
+        wait_for_reason(server, Some("NoLeader")).await;
+    }
+    sleep(Duration::from_secs(3)).await;
+    bed.heal();
+    let healed = unix_millis();
+    for watch in ["watch0", "watch1", "watch2"] {
+        let is_event = |outcome: Outcome| {
+            outcome.kind == watch && outcome.began > healed && outcome.member.is_ok()
+        };
+        eventually(watch, async || {
+            client
+                .outcomes()
+                .into_iter()
+                .any(is_event)
+                .then_some(())
+                .ok_or(())
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
 async fn nothing_changes_if_all_disks_are_slow() {
     let mut bed = Bed::start(&THREE, &[]).await;
     let client = bed.start_client(go(), &ALL);
@@ -234,7 +263,11 @@ async fn switch_leaves_only_the_report() {
     let mut bed = Bed::start(&THREE, &["--cairn-drain-when-unhealthy=false"]).await;
     let _client = bed.start_client(go(), &ALL);
     bed.inject(0, SLOW);
-    wait_for_reason(&bed.servers[0], Some("SlowDisk")).await;
+    eventually("the report", async || {
+        bed.servers[0].log().find(UNHEALTHY).ok_or(())
+    })
+    .await;
+    assert!(status(bed.servers[0].url()).await.errors.is_empty());
     assert_eq!(fetch(&bed.servers[0], "/readyz").0, 200);
     assert_eq!(leader(bed.servers[0].url()).await, bed.ids[0]);
 }

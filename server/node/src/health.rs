@@ -88,7 +88,7 @@ pub(crate) fn publish(shared: &Shared, monitor: &Monitor) {
     }
 }
 
-/// The reason, unless the whole cluster lacks a leader. Status and log have etcd's words for that.
+/// The reason, unless the whole cluster lacks a leader. The log has etcd's words for that.
 fn notable_reason(verdict: Verdict) -> Option<Reason> {
     verdict
         .reason
@@ -117,10 +117,13 @@ fn verdict(shared: &Shared) -> Verdict {
     }
 }
 
-/// The error for the member's status.
+/// The error for the member's status. Tools take a member with an error for unusable, so a slow one that keeps its
+/// clients has none.
 pub(crate) fn problem(shared: &Shared) -> Option<String> {
     let verdict = verdict(shared);
-    let reason = notable_reason(verdict)?;
+    let reason = verdict.reason.filter(|reason| {
+        verdict.is_draining || matches!(reason, Reason::HungDisk | Reason::StalledApply)
+    })?;
     Some(contract::health::status_error(
         &format!("{reason:?}"),
         explain(reason),
@@ -150,16 +153,24 @@ pub(crate) fn write_metrics(shared: &Shared, text: &mut Text) {
     );
 }
 
-/// This member's report, such as `well=true delay-us=1200`. Readers ignore further fields.
+/// This member's report, such as `well=true connected=true delay-us=1200`. Readers ignore further fields.
 pub(crate) fn format_report(shared: &Shared) -> String {
-    let Report { is_well, delay } = shared.health.state.lock().report;
-    format!("well={is_well} delay-us={}", delay.as_micros())
+    let Report {
+        is_well,
+        is_connected,
+        delay,
+    } = shared.health.state.lock().report;
+    format!(
+        "well={is_well} connected={is_connected} delay-us={}",
+        delay.as_micros()
+    )
 }
 
 fn parse_report(text: &str) -> Option<Report> {
     let field = |name| text.split(' ').find_map(|field| field.strip_prefix(name));
     Some(Report {
         is_well: field("well=")?.parse().ok()?,
+        is_connected: field("connected=")?.parse().ok()?,
         delay: Duration::from_micros(field("delay-us=")?.parse().ok()?),
     })
 }
@@ -178,7 +189,9 @@ pub(crate) async fn ask(shared: &Shared, id: u64, limit: Duration) -> Option<Ans
                 .and_then(parse_report)
                 .map_or(Answer::NoReport, Answer::Report),
         ),
-        Err(error) => error.is_refused.then_some(Answer::Down),
+        Err(error) => {
+            (error.is_refused && shared.transport()?.has_hung_up(id)).then_some(Answer::Down)
+        }
     }
 }
 

@@ -41,7 +41,7 @@ const BLOCKED_AFTER: u32 = 5;
 /// How long a peer's answer stays valid.
 const ANSWER_LIFETIME: u32 = 3;
 /// The pause between two attempts to transfer leadership. Each blocks writes for up to an election timeout.
-const TRANSFER_INTERVAL: u32 = 3;
+const TRANSFER_INTERVAL: u32 = 2;
 /// Relapses are forgotten after this long in good health.
 const RELAPSE_MEMORY: u32 = 300;
 
@@ -113,6 +113,8 @@ pub struct Verdict {
 pub struct Report {
     /// Whether it has no symptom, and could take the peer's clients.
     pub is_well: bool,
+    /// Whether it reaches a quorum in time, and lacks at most a leader that does so too.
+    pub is_connected: bool,
     /// How long it takes to write or apply an entry.
     pub delay: Duration,
 }
@@ -124,7 +126,7 @@ pub enum Answer {
     Report(Report),
     /// It runs, but is etcd or an earlier Cairn.
     NoReport,
-    /// Its port refuses connections.
+    /// Its process is gone.
     Down,
 }
 
@@ -210,10 +212,18 @@ impl Monitor {
 
     /// Takes the answer of the member `id`.
     pub fn record_answer(&mut self, id: u64, answer: Answer, now: Duration) {
-        let late_answers = self.peers.get(&id).map_or(0, |peer| {
-            (peer.late_answers << 1)
-                | u16::from(now > peer.answered_at + LATE_ANSWER_TICKS * self.tick)
-        });
+        let previous = self.peers.get(&id);
+        let since = previous
+            .map(|peer| peer.answered_at)
+            .or(self.asks_since)
+            .unwrap_or(now);
+        // A long wait counts as several late answers, or the slowest links would take longest to notice.
+        let waits = now
+            .saturating_sub(since)
+            .div_duration_f64(LATE_ANSWER_TICKS * self.tick);
+        let late = MIN_LATE_ROUND_TRIPS.min(waits as u32);
+        let late_answers =
+            (previous.map_or(0, |peer| peer.late_answers) << late.max(1)) | ((1 << late) - 1);
         self.peers.insert(
             id,
             Peer {
@@ -266,6 +276,9 @@ impl Monitor {
                 && symptom.is_none()
                 && !is_unconfirmed
                 && self.episode.is_none(),
+            is_connected: self.episode.is_none()
+                && symptom.is_none_or(|reason| reason == Reason::NoLeader)
+                && self.reaches_quorum(driver, now),
             delay: self.vitals.delay(now),
         };
 
@@ -279,11 +292,6 @@ impl Monitor {
 
     fn find_symptom(&self, driver: &Driver, now: Duration) -> Option<Reason> {
         let (vitals, timeout) = (&self.vitals, self.election_timeout);
-        // A late leader makes the round trips of all members late, but its followers still reach each other in time.
-        let is_prompt = |peer: Option<&Peer>| {
-            !self.is_silent(peer, now)
-                && peer.is_none_or(|peer| peer.late_answers.count_ones() < MIN_LATE_ROUND_TRIPS)
-        };
         if vitals.unconfirmed_for(now) >= NO_LEADER_AFTER * timeout {
             Some(Reason::NoLeader)
         } else if vitals.write_pending_for(now) >= HUNG_AFTER * timeout {
@@ -292,13 +300,22 @@ impl Monitor {
             Some(Reason::SlowDisk)
         } else if vitals.apply_pending_for(now) >= HUNG_AFTER * timeout {
             Some(Reason::StalledApply)
-        } else if vitals.has_late_round_trips()
-            && self.count_voters(driver, is_prompt) + 1 < quorum(driver)
-        {
+        } else if vitals.has_late_round_trips() && !self.reaches_quorum(driver, now) {
             Some(Reason::SlowNetwork)
         } else {
             (vitals.time_behind >= BEHIND_AFTER * timeout).then_some(Reason::FarBehind)
         }
+    }
+
+    /// A late leader makes the round trips of all members late, but its followers still reach each other in time.
+    fn reaches_quorum(&self, driver: &Driver, now: Duration) -> bool {
+        let is_prompt = |peer: &Peer| {
+            peer.answer != Answer::Down && peer.late_answers.count_ones() < MIN_LATE_ROUND_TRIPS
+        };
+        self.count_voters(driver, |peer| {
+            !self.is_silent(peer, now) && peer.is_none_or(is_prompt)
+        }) + 1
+            >= quorum(driver)
     }
 
     fn update_episode(&mut self, driver: &Driver, symptom: Option<Reason>, now: Duration) {
@@ -307,8 +324,14 @@ impl Monitor {
             self.suspicion = None;
             return;
         };
-        let is_better_off =
-            |peer: Option<&Peer>| self.is_better_off(peer, reason, symptom.is_some(), now);
+        // If this member leads, the others cannot be well until it has handed over.
+        let is_cut_off = reason.is_network() && !self.reaches_quorum(driver, now);
+        let is_better_off = |peer: Option<&Peer>| {
+            let is_connected = peer.is_some_and(
+                |peer| matches!(peer.answer, Answer::Report(report) if report.is_connected),
+            );
+            (is_cut_off && is_connected) || self.is_better_off(peer, reason, symptom.is_some(), now)
+        };
         let has_majority = self.count_voters(driver, is_better_off) >= quorum(driver);
 
         if let Some(episode) = &mut self.episode {
@@ -406,9 +429,19 @@ impl Monitor {
             return;
         }
         let status = driver.status();
+        // A transfer must finish within an election timeout, which a bad network may never allow.
+        let has_failed = self
+            .last_transfer
+            .is_some_and(|(at, _)| now < at + 2 * TRANSFER_INTERVAL * self.election_timeout);
+        if has_failed && self.verdict.reason.is_some_and(Reason::is_network) {
+            return driver
+                .node
+                .raft
+                .become_follower(status.term, raft::INVALID_ID);
+        }
         let candidates = status.peers.iter().filter(|peer| {
             let is_fit = match self.peers.get(&peer.id).map(|peer| peer.answer) {
-                Some(Answer::Report(report)) => report.is_well,
+                Some(Answer::Report(report)) => report.is_well || report.is_connected,
                 _ => peer.matched >= status.commit,
             };
             is_fit && peer.id != status.id && !peer.is_learner && peer.recent_active

@@ -8,6 +8,8 @@
 //!    Python, connects to its next address and stays there.
 //! 3. Go and Java use the connection again. Its first call is refused so that they retry it, with another GOAWAY.
 //! 4. If that same call comes back on a new connection, its client has no other member, and is served.
+//!
+//! Step 4 is a guess. A wrong one costs a retry, or gives a call the service that etcd would give it.
 
 use std::{
     collections::VecDeque,
@@ -29,8 +31,14 @@ use crate::{deadline, gate::API_VERSION_KEY};
 
 /// Longer than the 250 ms after which gRPC tries its next address, and shorter than the dial timeouts of tools.
 pub const HANDSHAKE_DELAY: Duration = Duration::from_millis(400);
-/// How much the times of a retry may differ from the expected ones.
-const TOLERANCE: Duration = Duration::from_millis(200);
+/// A call with a shorter timeout cannot wait for two new connections.
+const SHORT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Go's client waits this long before its first retry, but only if it has a single endpoint.
+const GO_BACKOFF: Duration = Duration::from_millis(25);
+/// A call that has waited for its connection follows the handshake within this time. Go's client tries again if it is
+/// late, so its limit can be tight.
+const GO_WAKE_UP: Duration = Duration::from_millis(20);
+const JAVA_WAKE_UP: Duration = Duration::from_millis(200);
 /// How long a refused call is remembered, and how many are.
 const REFUSAL_LIFETIME: Duration = Duration::from_secs(2);
 const MAX_REFUSALS: usize = 16_384;
@@ -57,11 +65,27 @@ pub struct Trouble {
     pub is_network: bool,
 }
 
-struct Refusal {
-    /// The hash of the client's address, the path and the body.
-    call: u64,
+/// What identifies a call and its retries.
+#[derive(Clone, Copy)]
+struct Call {
+    /// The hash of the client's address, the path and the body. All streams of a method have the same.
+    hash: u64,
     deadline: Option<Instant>,
     at: Instant,
+    /// Whether it seems to have waited for its connection.
+    has_waited: bool,
+    /// Whether its client repeats it after [`GO_RETRY_MESSAGE`].
+    is_go_unary: bool,
+}
+
+impl Call {
+    /// Whether this call has kept the deadline of `old`. An equal new call has moved it by the time between the two.
+    fn has_deadline_of(&self, old: &Self) -> bool {
+        let deadlines = self.deadline.zip(old.deadline);
+        deadlines.is_some_and(|(new, first)| {
+            new.max(first) - new.min(first) <= (self.at - old.at).min(HANDSHAKE_DELAY) / 2
+        })
+    }
 }
 
 /// Whether a member drains its clients.
@@ -71,7 +95,7 @@ pub struct Eviction {
     is_draining: AtomicBool,
     /// Receivers are notified only of rounds.
     trouble: watch::Sender<Option<Trouble>>,
-    refusals: Mutex<VecDeque<Refusal>>,
+    refusals: Mutex<VecDeque<Call>>,
 }
 
 impl Eviction {
@@ -114,7 +138,6 @@ pub struct Visit {
     /// The member's state.
     pub eviction: Arc<Eviction>,
     address: Option<IpAddr>,
-    opened_at: Instant,
     /// Whether the client has shown that it knows no other member.
     may_stay: AtomicBool,
 }
@@ -125,13 +148,12 @@ impl Visit {
         Self {
             eviction,
             address,
-            opened_at: Instant::now(),
             may_stay: AtomicBool::new(false),
         }
     }
 
     /// Decides on a request of this connection.
-    pub fn admit(&self, head: &Head, body: &[u8]) -> Admission {
+    pub fn admit(&self, head: &Head, body: &[u8], connection_age: Duration) -> Admission {
         if !self.eviction.is_draining.load(Relaxed) || self.may_stay.load(Relaxed) {
             return Admission::Serve;
         }
@@ -143,31 +165,29 @@ impl Visit {
         let path = head.path();
         // Other libraries would report the refusal to their application.
         let agent = String::from_utf8_lossy(header("user-agent").unwrap_or_default());
-        let retries = agent.contains("grpc-go/") || agent.contains("grpc-java");
+        let is_go = agent.contains("grpc-go/");
+        let retries = is_go || agent.contains("grpc-java");
         if !retries || !MOVABLE_PATHS.iter().any(|prefix| path.starts_with(prefix)) {
             return Admission::Serve;
         }
 
-        let deadline = header(deadline::TIMEOUT_HEADER).and_then(deadline::from_timeout_header);
-        let admission = self.refuse_once(path, body, deadline);
-        let is_stream = STREAM_METHODS.iter().any(|method| path.ends_with(method));
-        let mut status = HeaderMap::new();
-        if admission == Admission::Refuse
-            && header(API_VERSION_KEY).is_some()
-            && !is_stream
-            && Status::unavailable(GO_RETRY_MESSAGE)
-                .add_header(&mut status)
-                .is_ok()
-        {
-            return Admission::Fail(Box::new(status));
-        }
-        admission
-    }
-
-    fn refuse_once(&self, path: &[u8], body: &[u8], deadline: Option<Instant>) -> Admission {
         let mut hasher = DefaultHasher::new();
         (self.address, path, body).hash(&mut hasher);
-        let (call, now) = (hasher.finish(), Instant::now());
+        let is_stream = STREAM_METHODS.iter().any(|method| path.ends_with(method));
+        self.decide(Call {
+            hash: hasher.finish(),
+            deadline: header(deadline::TIMEOUT_HEADER).and_then(deadline::from_timeout_header),
+            at: Instant::now(),
+            has_waited: connection_age < if is_go { GO_WAKE_UP } else { JAVA_WAKE_UP },
+            is_go_unary: header(API_VERSION_KEY).is_some() && !is_stream,
+        })
+    }
+
+    fn decide(&self, call: Call) -> Admission {
+        let is_blocked = self
+            .eviction
+            .trouble()
+            .is_some_and(|trouble| trouble.is_blocked);
         let mut refusals = self
             .eviction
             .refusals
@@ -176,64 +196,128 @@ impl Visit {
         while refusals.len() >= MAX_REFUSALS
             || refusals
                 .front()
-                .is_some_and(|old| old.at + REFUSAL_LIFETIME < now)
+                .is_some_and(|old| old.at + REFUSAL_LIFETIME < call.at)
         {
             refusals.pop_front();
         }
+        let equal = refusals.iter().filter(|old| old.hash == call.hash);
+        let retry_after = equal
+            .clone()
+            .rfind(|old| call.has_deadline_of(old))
+            .map(|old| call.at - old.at);
 
-        // A retry has waited for this connection, and has kept its deadline.
-        let is_retry_of = |refusal: &Refusal| {
-            refusal.call == call
-                && refusal.at + HANDSHAKE_DELAY / 2 <= now
-                && match (refusal.deadline, deadline) {
-                    (Some(old), Some(new)) => old.max(new) - old.min(new) < TOLERANCE,
-                    (None, None) => now < self.opened_at + HANDSHAKE_DELAY + TOLERANCE,
-                    _ => false,
-                }
-        };
-        let Some(position) = refusals.iter().position(is_retry_of) else {
-            refusals.push_back(Refusal {
-                call,
-                deadline,
-                at: now,
-            });
-            return Admission::Refuse;
-        };
-        refusals.remove(position);
-
-        // Without a deadline, it may as well be an equal call of a client that has other members.
-        if deadline.is_none() {
+        if retry_after.is_some_and(|after| after >= HANDSHAKE_DELAY) {
+            self.may_stay.store(true, Relaxed);
+            return Admission::Serve;
+        }
+        // Without a deadline, it may as well be an equal call of a client that has other members. A blocked member would
+        // fail that, so it wants to see the call wait twice.
+        let is_proof =
+            |old: &Call| old.at + HANDSHAKE_DELAY <= call.at && (old.has_waited || !is_blocked);
+        if call.deadline.is_none() && call.has_waited && equal.clone().any(is_proof) {
             return Admission::ServeLast;
         }
-        self.may_stay.store(true, Relaxed);
-        Admission::Serve
+        // A hurried call is retried on this connection. If it comes back without a backoff, its client has other members.
+        let is_hurried = call
+            .deadline
+            .is_some_and(|deadline| deadline < call.at + SHORT_TIMEOUT);
+        let has_backed_off = retry_after.is_some_and(|after| after >= GO_BACKOFF * 3 / 4);
+        if is_hurried && (has_backed_off || (!call.is_go_unary && !is_blocked)) {
+            return Admission::Serve;
+        }
+
+        refusals.push_back(call);
+        let mut status = Box::new(HeaderMap::new());
+        if !call.is_go_unary
+            || Status::unavailable(GO_RETRY_MESSAGE)
+                .add_header(&mut status)
+                .is_err()
+        {
+            Admission::Refuse
+        } else if is_hurried && retry_after.is_none() {
+            Admission::Fail(status)
+        } else {
+            Admission::FailLast(status)
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use Admission::{Fail, FailLast, Refuse, Serve, ServeLast};
+
     use super::*;
 
-    #[tokio::test(start_paused = true)]
-    async fn only_a_retry_of_a_refused_call_is_served() {
+    /// The admissions of equal calls on new connections, each as (arrival, deadline, has waited), in milliseconds.
+    fn admit<const N: usize>(
+        is_blocked: bool,
+        calls: [(u64, Option<u64>, bool); N],
+    ) -> [Admission; N] {
         let eviction = Arc::new(Eviction::default());
-        let call = async |body: &str, deadline| {
-            let visit = Visit::new(Arc::clone(&eviction), None);
-            tokio::time::sleep(HANDSHAKE_DELAY).await;
-            visit.refuse_once(b"/put", body.as_bytes(), deadline)
-        };
-        let new_deadline = || Some(Instant::now() + Duration::from_secs(5));
+        eviction.update(
+            Some(Trouble {
+                is_blocked,
+                is_network: false,
+            }),
+            true,
+        );
+        let start = Instant::now();
+        let time = |millis| start + Duration::from_millis(millis);
+        calls.map(|(at, deadline, has_waited)| {
+            let call = Call {
+                hash: 1,
+                deadline: deadline.map(time),
+                at: time(at),
+                has_waited,
+                is_go_unary: deadline.is_some(),
+            };
+            Visit::new(Arc::clone(&eviction), None).decide(call)
+        })
+    }
 
-        let deadline = new_deadline();
-        assert_eq!(call("a", deadline).await, Admission::Refuse);
-        assert_eq!(call("b", deadline).await, Admission::Refuse);
-        assert_eq!(call("a", new_deadline()).await, Admission::Refuse);
-        assert_eq!(call("a", deadline).await, Admission::Serve);
+    #[test]
+    fn retry_is_known_by_its_deadline() {
+        let calls = [
+            (0, Some(5000), true),
+            (410, Some(5410), true),
+            (820, Some(5411), true),
+        ];
+        assert!(matches!(
+            admit(false, calls),
+            [FailLast(_), FailLast(_), Serve]
+        ));
+    }
 
-        assert_eq!(call("a", None).await, Admission::Refuse);
-        assert_eq!(call("a", None).await, Admission::ServeLast);
-        assert_eq!(call("a", None).await, Admission::Refuse);
-        tokio::time::sleep(REFUSAL_LIFETIME).await;
-        assert_eq!(call("a", None).await, Admission::Refuse);
+    #[test]
+    fn hurried_call_is_served_only_after_a_backoff() {
+        let calls = [
+            (0, Some(300), false),
+            (25, Some(300), false),
+            (50, Some(350), false),
+            (51, Some(350), false),
+        ];
+        assert!(matches!(
+            admit(false, calls),
+            [Fail(_), Serve, Fail(_), FailLast(_)]
+        ));
+    }
+
+    #[test]
+    fn stream_is_served_only_if_it_has_waited() {
+        let calls = [
+            (0, None, false),
+            (500, None, false),
+            (1000, None, true),
+            (1500, None, true),
+            (9000, None, true),
+        ];
+        assert_eq!(
+            admit(false, calls),
+            [Refuse, Refuse, ServeLast, ServeLast, Refuse]
+        );
+        assert_eq!(
+            admit(true, calls),
+            [Refuse, Refuse, Refuse, ServeLast, Refuse]
+        );
     }
 }

@@ -123,13 +123,15 @@ pub(crate) async fn admit<B: Backend>(
         && !is_allowed_on_learner
         && !requirements.works_when_blocked
     {
-        // Go's client retries a watch silently after any other error.
-        let error = if requirements.needs_leader || trouble.is_network {
-            Error::NoLeader
-        } else {
-            Error::MemberUnhealthy
-        };
-        return Err(status::from_error(error));
+        // This error ends a watch of Go's client for good, and any other makes it try again silently.
+        if requirements.needs_leader {
+            return Err(status::from_error(Error::NoLeader));
+        }
+        let problem = backend.health_problem();
+        return Err(problem.map_or_else(
+            || status::from_error(Error::MemberUnhealthy),
+            Status::unavailable,
+        ));
     }
     Ok(())
 }

@@ -68,7 +68,16 @@ impl<B: LeaseBackend> Lease for LeaseService<B> {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        gate::admit_even_if_blocked(&self.backend, request.metadata()).await?;
+        if self
+            .backend
+            .eviction()
+            .trouble()
+            .is_some_and(|trouble| trouble.is_network)
+        {
+            gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+        } else {
+            gate::admit_even_if_blocked(&self.backend, request.metadata()).await?;
+        }
         let renewals = Box::new(KeepAliveStream {
             backend: self.backend.clone(),
             caller: Caller::from_request(&request),

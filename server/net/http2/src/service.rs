@@ -1,6 +1,6 @@
 //! What a connection needs from the application.
 
-use std::{pin::Pin, sync::Arc};
+use std::{pin::Pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
@@ -17,17 +17,19 @@ pub type HotReply = Result<[Bytes; 3], Box<HeaderMap>>;
 /// A hot call in progress. It is dropped if the client cancels it.
 pub type HotCall = Pin<Box<dyn Future<Output = HotReply> + Send>>;
 
-/// What becomes of a request. All but the first also shut the connection down gracefully.
+/// What becomes of a request.
 #[derive(Debug, PartialEq)]
 pub enum Admission {
     /// It is served.
     Serve,
     /// It is served, and the client needs a new connection for the next one.
     ServeLast,
-    /// It is refused with REFUSED_STREAM, which gRPC libraries retry once.
+    /// It is refused with REFUSED_STREAM, which gRPC libraries retry once. The connection shuts down.
     Refuse,
     /// It fails with these headers of a gRPC status.
     Fail(Box<HeaderMap>),
+    /// The same, and the connection shuts down.
+    FailLast(Box<HeaderMap>),
 }
 
 /// Answers the requests of one connection.
@@ -36,7 +38,7 @@ pub trait Service {
     type Body: http_body::Body<Data = Bytes> + Unpin + Send + 'static;
 
     /// Decides on a request before it starts. `body` is empty, except for a hot call.
-    fn admit(&self, _head: &Head, _body: &[u8]) -> Admission {
+    fn admit(&self, _head: &Head, _body: &[u8], _connection_age: Duration) -> Admission {
         Admission::Serve
     }
 

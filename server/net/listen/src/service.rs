@@ -1,6 +1,6 @@
 //! Passes the requests of one connection to the application, with what the listener knows about their origin.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use api::{
     CommonName, HotCalls, Origin, OverTls, Remote,
@@ -86,10 +86,10 @@ impl Service {
 impl http2::Service for Service {
     type Body = Body;
 
-    fn admit(&self, head: &Head, body: &[u8]) -> Admission {
-        self.visit
-            .as_ref()
-            .map_or(Admission::Serve, |visit| visit.admit(head, body))
+    fn admit(&self, head: &Head, body: &[u8], connection_age: Duration) -> Admission {
+        self.visit.as_ref().map_or(Admission::Serve, |visit| {
+            visit.admit(head, body, connection_age)
+        })
     }
 
     fn is_hot(&self, head: &Head) -> bool {

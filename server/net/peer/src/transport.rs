@@ -38,6 +38,7 @@ const QUICK_REDIAL_DELAY: Duration = Duration::from_millis(5);
 const PIPELINE_CAPACITY: usize = 64;
 /// Maximum number of bytes read from the response that rejects a stream.
 const MAX_REFUSAL_BYTES: usize = 1 << 10;
+const FELL_SILENT: &str = "it fell silent";
 /// With this many peers, unknown senders are no longer added as peers.
 const PEER_LIMIT_FOR_ADDING_SENDERS: usize = 64;
 
@@ -96,6 +97,8 @@ struct InboundStreams {
     /// How often the peer became inactive, because its last open stream closed.
     disconnects: u64,
     active_since: Option<Instant>,
+    /// Whether the last stream ended by its timeout.
+    fell_silent: bool,
 }
 
 impl Peer {
@@ -147,6 +150,7 @@ impl Peer {
     fn record_stream_closed(&self, error: &str) {
         let mut inbound = self.inbound.lock();
         inbound.open_streams -= 1;
+        inbound.fell_silent = error == FELL_SILENT;
         if inbound.open_streams == 0 {
             inbound.active_since = None;
             inbound.disconnects += 1;
@@ -270,6 +274,15 @@ impl Transport {
             .and_then(|peer| peer.inbound.lock().active_since)
     }
 
+    /// Whether the member has closed its streams, as a process does that ends. A firewall may refuse connections too, but
+    /// behind it the streams fall silent.
+    pub fn has_hung_up(&self, id: u64) -> bool {
+        self.peer(id).is_some_and(|peer| {
+            let inbound = peer.inbound.lock();
+            inbound.open_streams == 0 && !inbound.fell_silent
+        })
+    }
+
     /// Sends messages without blocking. If a peer's queues are full, the message is dropped and raft gets a report.
     /// Messages for an unknown peer are dropped too, but only snapshots are reported.
     pub fn send(self: &Arc<Self>, messages: Vec<Message>) {
@@ -364,7 +377,7 @@ async fn keep_stream_open(transport: Weak<Transport>, peer: Arc<Peer>, stream_ki
         // Only once for each closed stream: a leader that cannot be dialed may still post its messages.
         if quick_redials > 0
             && opened.as_ref().is_err_and(|error| error.is_refused)
-            && peer.inbound.lock().open_streams == 0
+            && transport.has_hung_up(peer.id)
         {
             quick_redials = 0;
             transport.handler.report_down(peer.id);
@@ -487,7 +500,7 @@ async fn read_stream(
     let mut decoder = Decoder::new(stream_kind, transport.config.member_id, peer.id);
     loop {
         let frame = match timeout(transport.config.read_timeout, body.frame()).await {
-            Err(_) => return "it fell silent".to_owned(),
+            Err(_) => return FELL_SILENT.to_owned(),
             Ok(None) => return "it ended the stream".to_owned(),
             Ok(Some(Err(error))) => return error.to_string(),
             Ok(Some(Ok(frame))) => frame,

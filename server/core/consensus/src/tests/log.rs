@@ -118,7 +118,10 @@ fn leaderless_proposals_are_not_logged() {
             let status = cluster.node(isolated_member).driver.status();
             match status.leader {
                 0 => assert_eq!(proposed, Err(Error::NoLeader)),
-                _ => assert_eq!(proposed, Ok(())),
+                _ => assert_eq!(
+                    proposed.is_err(),
+                    cluster.node(isolated_member).driver.is_leader_silent()
+                ),
             }
         }
         assert_eq!(cluster.node(isolated_member).driver.status().leader, 0);

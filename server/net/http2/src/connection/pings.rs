@@ -17,7 +17,7 @@ const IDLE_MIN_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 
 #[derive(Debug)]
 pub(super) struct Pings {
-    last_input: Instant,
+    pub last_input: Instant,
     /// When a keepalive ping was sent, if there has been no input since.
     keepalive_sent_at: Option<Instant>,
     /// The payload of the client's last ping until it is acknowledged, and the deadline for that.

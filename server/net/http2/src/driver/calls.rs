@@ -249,15 +249,15 @@ impl<S: Service> Calls<S> {
 
     /// Asks the service whether a request may start, and ends its stream if not.
     fn admit(&self, id: u32, head: &Head, body: &[u8], connection: &mut Connection) -> bool {
-        let admission = self.service.admit(head, body);
+        let admission = self.service.admit(head, body, connection.age());
         // The GOAWAY goes first, so that the client's retry avoids this connection.
-        if !matches!(admission, Admission::Serve) {
+        if !matches!(admission, Admission::Serve | Admission::Fail(_)) {
             connection.shut_down();
         }
         match admission {
             Admission::Serve | Admission::ServeLast => return true,
             Admission::Refuse => connection.reset(id, ErrorCode::RefusedStream),
-            Admission::Fail(status) => {
+            Admission::Fail(status) | Admission::FailLast(status) => {
                 connection.send_grpc_head(id, Some(&status));
                 connection.discard_request(id);
             }
