@@ -1,6 +1,6 @@
 //! Tests of the sub-commands. Those that replace etcd's tools are compared with these.
 
-mod console;
+pub(crate) mod console;
 pub(crate) mod grpc_proxy;
 pub(crate) mod inspect;
 pub(crate) mod key_commands;

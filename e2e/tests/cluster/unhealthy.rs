@@ -128,6 +128,15 @@ async fn slow_leader_drains_until_the_quorum_needs_it() {
         ServingStatus::NotServing
     );
     assert!(slow.log().contains(UNHEALTHY));
+    let overview = crate::commands::console::fetch_overview(&format!(
+        "{},{}",
+        bed.servers[1].url(),
+        slow.url()
+    ));
+    assert!(
+        overview.contains("Degraded") && overview.contains("SlowDisk"),
+        "{overview}"
+    );
     let etcdctl = Etcdctl::new(&tool("etcdctl"), slow.url());
     assert!(assert_success(etcdctl.run(&["endpoint", "status"])).contains("SlowDisk"));
 

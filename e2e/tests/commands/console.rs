@@ -71,6 +71,20 @@ fn request(address: &str, line: &str, headers: &[&str]) -> HttpResponse {
     .send(port)
 }
 
+/// The HTML of the overview of these endpoints.
+pub(crate) fn fetch_overview(endpoints: &str) -> String {
+    let folder = tempfile::tempdir().unwrap();
+    let (_console, link) = start_console(folder.path(), "console", endpoints, &[]);
+    let (address, query) = link.trim_start_matches("http://").split_once('/').unwrap();
+    let host = &*format!("Host: {address}");
+    let login = request(address, &format!("GET /{query}"), &[host]);
+    let cookie = format!(
+        "Cookie: {}",
+        login.headers["set-cookie"].split(';').next().unwrap()
+    );
+    request(address, "GET /", &[host, &cookie]).body
+}
+
 #[tokio::test]
 async fn only_its_own_pages_with_the_secret_are_served() {
     let folder = tempfile::tempdir().unwrap();

@@ -189,6 +189,9 @@ impl Listener {
         remote: Option<SocketAddr>,
         permit: OwnedSemaphorePermit,
     ) {
+        if self.kind == PEER {
+            socket::retransmit_sooner(&stream);
+        }
         let local = if self.options.records_local_address {
             socket::local_address(&stream)
         } else {

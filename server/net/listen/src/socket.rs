@@ -2,6 +2,7 @@
 
 use std::{
     net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs},
+    os::fd::AsRawFd,
     time::Duration,
 };
 
@@ -16,6 +17,10 @@ use super::Options;
 
 /// Idle time and interval of TCP keepalive probes, as in etcd.
 const TCP_KEEPALIVE_PERIOD: Duration = Duration::from_secs(30);
+/// Linux's socket option for the margin that a retransmission timeout adds to the round trip. The libc crate lacks it.
+const TCP_RTO_MIN_US: libc::c_int = 45;
+/// That margin between members: above the 40 ms of a delayed acknowledgement, and a quarter of the default.
+const PEER_RTO_MIN_MICROS: libc::c_int = 50_000;
 /// The listen backlog.
 const BACKLOG: i32 = 1024;
 
@@ -103,6 +108,26 @@ fn bind_exact_address(address: SocketAddr, reuse_port: bool) -> std::io::Result<
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     TcpListener::from_std(socket.into())
+}
+
+/// Resends lost packets sooner. Raft's messages are few and small, so often only the timeout notices a loss, and all
+/// requests wait for it. Linux before 6.15 refuses the option, and keeps its default.
+#[allow(unsafe_code)]
+pub(super) fn retransmit_sooner(socket: &RawSocket) {
+    if let Either::Left(stream) = socket {
+        let micros = PEER_RTO_MIN_MICROS;
+        let length = size_of_val(&micros) as libc::socklen_t;
+        // SAFETY: the socket is open, and the call only reads `length` bytes of `micros`.
+        unsafe {
+            libc::setsockopt(
+                stream.as_raw_fd(),
+                libc::IPPROTO_TCP,
+                TCP_RTO_MIN_US,
+                (&raw const micros).cast(),
+                length,
+            )
+        };
+    }
 }
 
 /// Accepts a connection, and returns it with the remote address. A unix socket has no remote address.
