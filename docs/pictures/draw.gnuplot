@@ -34,3 +34,33 @@ do for [name in "failover restart"] {
     plot slowest(name . "-etcd") with steps linecolor rgb etcd linewidth 1.5 title "etcd", \
          slowest(name . "-cairn") with steps linecolor rgb cairn linewidth 1.5 title "Cairn"
 }
+
+set terminal svg size 760,480 font "sans-serif,12" background "white"
+set output "docs/pictures/availability.svg"
+faults = "< grep -E '^(leader|follower|all)-' e2e/bench/results/availability.txt"
+unset logscale
+unset xlabel
+unset ylabel
+set style data histograms
+set style histogram clustered gap 1
+set boxwidth 1
+set lmargin 7
+set rmargin 8
+set key left
+set multiplot
+set title "Failed requests, of 1,000"
+set origin 0,0.6
+set size 1,0.4
+set yrange [0:1000]
+set ytics 250
+unset xtics
+plot faults using 2 linecolor rgb cairn title "Cairn", "" using 3 linecolor rgb etcd title "etcd"
+set title "Seconds of bad service, of 25"
+set origin 0,0
+set size 1,0.6
+set yrange [0:25]
+set ytics 5
+set bmargin 7
+set xtics nomirror rotate by -55 noenhanced font ",11"
+plot faults using 4:xtic(1) linecolor rgb cairn notitle, "" using 5 linecolor rgb etcd notitle
+unset multiplot
