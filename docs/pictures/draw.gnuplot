@@ -60,7 +60,7 @@ set origin 0,0
 set size 1,0.6
 set yrange [0:25]
 set ytics 5
-set bmargin 7
-set xtics nomirror rotate by -55 noenhanced font ",11"
+set bmargin 8
+set xtics nomirror rotate by -45 noenhanced font ",11"
 plot faults using 4:xtic(1) linecolor rgb cairn notitle, "" using 5 linecolor rgb etcd notitle
 unset multiplot

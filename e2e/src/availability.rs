@@ -189,8 +189,13 @@ impl Bed {
             .iter()
             .map(|member| self.servers[*member].url())
             .collect();
+        self.start_client_at(program, &urls)
+    }
+
+    /// Like [`Bed::start_client`], with any endpoints.
+    pub fn start_client_at(&self, program: Command, urls: &[&str]) -> Client {
         let log = self.folder.path().join(format!("client-{}", free_port()));
-        let mut process = Process::spawn(program, &log, &urls, &[]);
+        let mut process = Process::spawn(program, &log, urls, &[]);
         process.wait_for("put ");
         Client(process)
     }

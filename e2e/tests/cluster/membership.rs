@@ -316,7 +316,7 @@ async fn reads_waiting_for_leader_complete_together() {
 
     let folder = tempfile::tempdir().unwrap();
     let members = ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name));
-    let mut servers = Server::start_cluster(folder.path(), &members);
+    let servers = Server::start_cluster(folder.path(), &members);
     put(servers[0].url(), "a", "1").await;
     let ids = ids(&servers).await;
     let leader = leader(servers[0].url()).await;
@@ -331,8 +331,8 @@ async fn reads_waiting_for_leader_complete_together() {
         .await
         .unwrap();
 
-    // Kill the leader, and start ten reads 50 ms apart. Retried by their own timers, they would also end far apart.
-    servers[leader_index].kill();
+    // Freeze the leader, and start ten reads 50 ms apart. Retried by their own timers, they would also end far apart.
+    servers[leader_index].signal("STOP");
     let mut reads = tokio::task::JoinSet::new();
     for _ in 0..10 {
         let mut kv = KvClient::new(follower.clone());

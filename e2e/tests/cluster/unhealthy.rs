@@ -248,6 +248,25 @@ async fn watches_outlast_a_partition_of_all() {
 }
 
 #[tokio::test]
+async fn grpc_proxy_avoids_a_slow_member() {
+    let mut bed = Bed::start(&THREE, &[]).await;
+    let folder = tempfile::tempdir().unwrap();
+    let endpoints = ALL.map(|member| bed.servers[member].url()).join(",");
+    let arguments = [
+        "grpc-proxy",
+        "start",
+        "--listen-addr=127.0.0.1:2379",
+        "--endpoints",
+        &endpoints,
+    ];
+    let _proxy = e2e::Process::cairn(&folder.path().join("log"), &arguments, &[]);
+    let client = bed.start_client_at(go(), &["http://127.0.0.1:2379"]);
+    bed.inject(1, SLOW);
+    wait_for_reason(&bed.servers[1], Some("SlowDisk")).await;
+    wait_until_served_by(&client, &[bed.ids[0], bed.ids[2]]).await;
+}
+
+#[tokio::test]
 async fn nothing_changes_if_all_disks_are_slow() {
     let mut bed = Bed::start(&THREE, &[]).await;
     let client = bed.start_client(go(), &ALL);

@@ -49,7 +49,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("tls", Io, "reload x509"),
     ("archive", Io, "address proto tls"),
     ("connector", Io, "address tls"),
-    ("client", Io, "address config connector proto tls"),
+    ("client", Io, "address config connector contract proto tls"),
     ("discovery", Io, "address client proto tls"),
     ("e2e", Io, "checker proto"),
     ("engine", Io, "failpoint mvcc"),

@@ -153,16 +153,15 @@ pub(crate) fn write_metrics(shared: &Shared, text: &mut Text) {
     );
 }
 
-/// This member's report, such as `well=true connected=true delay-us=1200`. Readers ignore further fields.
+/// This member's report, such as `well=true connected=true delay-us=1200 round-trip-us=300`. Readers ignore further fields.
 pub(crate) fn format_report(shared: &Shared) -> String {
-    let Report {
-        is_well,
-        is_connected,
-        delay,
-    } = shared.health.state.lock().report;
+    let report = shared.health.state.lock().report;
     format!(
-        "well={is_well} connected={is_connected} delay-us={}",
-        delay.as_micros()
+        "well={} connected={} delay-us={} round-trip-us={}",
+        report.is_well,
+        report.is_connected,
+        report.delay.as_micros(),
+        report.round_trip.as_micros()
     )
 }
 
@@ -171,6 +170,7 @@ fn parse_report(text: &str) -> Option<Report> {
     Some(Report {
         is_well: field("well=")?.parse().ok()?,
         is_connected: field("connected=")?.parse().ok()?,
+        round_trip: Duration::from_micros(field("round-trip-us=")?.parse().ok()?),
         delay: Duration::from_micros(field("delay-us=")?.parse().ok()?),
     })
 }

@@ -188,6 +188,7 @@ impl Node {
         let log = (wal, DataPaths::of(config).log);
         let mut tasks = spawn_tasks(&shared, config, log, inputs.compactions);
         spawn_member_tasks(&mut tasks, &shared, config, disk_policy);
+        tasks.spawn_on(health::ask_peers(Arc::clone(&shared)), &peer_runtime);
         Ok(Self {
             shared,
             threads,
@@ -488,7 +489,6 @@ fn spawn_member_tasks(
     };
     corruption::spawn(tasks, shared, corruption_checks);
     tasks.spawn(disk::run(Arc::clone(shared), disk_policy));
-    tasks.spawn(health::ask_peers(Arc::clone(shared)));
     tasks.spawn(site::announce_promotion(Arc::clone(shared)));
 
     // The tasks of optional features.

@@ -18,6 +18,8 @@ const HOLD_ELECTION_TIMEOUTS: usize = 2;
 
 #[derive(Debug, Default)]
 pub(crate) struct Failover {
+    /// An unhealthy member campaigns last.
+    pub is_unhealthy: bool,
     ticks: usize,
     turn: Option<Turn>,
     /// The last pre-vote that came while this member had a leader, with its tick. Its sender may have been the first to
@@ -63,13 +65,13 @@ impl Driver {
         let voters = raft.prs().conf().voters().ids();
         let earlier: Vec<u64> = voters
             .iter()
-            .filter(|voter| *voter != id && *voter < raft.id)
+            .filter(|voter| *voter != id && (*voter < raft.id || self.failover.is_unhealthy))
             .collect();
         let now = self.failover.ticks;
         self.failover.turn = Some(Turn {
             term: raft.term,
-            // The next tick may come at once.
-            at_tick: now + earlier.len() + 1,
+            // Members tick at different moments, so only two ticks keep their turns apart.
+            at_tick: now + 2 * earlier.len(),
             after: earlier.iter().copied().max(),
         });
 

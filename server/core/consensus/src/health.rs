@@ -117,6 +117,8 @@ pub struct Report {
     pub is_connected: bool,
     /// How long it takes to write or apply an entry.
     pub delay: Duration,
+    /// How long it takes to hear from the leader's quorum.
+    pub round_trip: Duration,
 }
 
 /// The outcome of asking a peer. A peer that is silent has none.
@@ -280,7 +282,9 @@ impl Monitor {
                 && symptom.is_none_or(|reason| reason == Reason::NoLeader)
                 && self.reaches_quorum(driver, now),
             delay: self.vitals.delay(now),
+            round_trip: self.vitals.round_trip,
         };
+        driver.failover.is_unhealthy = self.episode.is_some();
 
         // A follower may need entries from the hung disk. No majority is well then, until another member leads.
         let must_hand_over =
@@ -325,7 +329,10 @@ impl Monitor {
             return;
         };
         // If this member leads, the others cannot be well until it has handed over.
-        let is_cut_off = reason.is_network() && !self.reaches_quorum(driver, now);
+        let may_be_the_cause =
+            driver.node.raft.state == StateRole::Leader || self.episode.is_some();
+        let is_cut_off =
+            may_be_the_cause && reason.is_network() && !self.reaches_quorum(driver, now);
         let is_better_off = |peer: Option<&Peer>| {
             let is_connected = peer.is_some_and(
                 |peer| matches!(peer.answer, Answer::Report(report) if report.is_connected),
@@ -395,6 +402,12 @@ impl Monitor {
         let recent =
             peer.filter(|peer| now <= peer.answered_at + ANSWER_LIFETIME * self.election_timeout);
         match recent.map(|peer| peer.answer) {
+            Some(Answer::Report(report))
+                if reason == Reason::SlowNetwork && self.episode.is_none() =>
+            {
+                report.is_well
+                    && report.round_trip.saturating_mul(SLOWER_FACTOR) <= self.vitals.round_trip
+            }
             Some(Answer::Report(report)) => {
                 report.is_well && (reason.is_network() || is_faster(report.delay))
             }

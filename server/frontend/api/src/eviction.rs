@@ -22,7 +22,7 @@ use std::{
     time::Duration,
 };
 
-use http::HeaderMap;
+use http::{HeaderMap, HeaderValue};
 use http2::{Admission, Head};
 use tokio::{sync::watch, time::Instant};
 use tonic::Status;
@@ -44,6 +44,8 @@ const REFUSAL_LIFETIME: Duration = Duration::from_secs(2);
 const MAX_REFUSALS: usize = 16_384;
 /// The only error after which etcd's Go client repeats a write. It does so many times, and gRPC itself only once.
 const GO_RETRY_MESSAGE: &str = "there is no connection available";
+/// `cairn grpc-proxy` sends this header while it has another member to try. It comes back with a refusal.
+const REDIRECT_HEADER: &str = "cairn-redirect";
 /// The calls that any member can answer. Others are meant for this one.
 const MOVABLE_PATHS: [&[u8]; 7] = [
     b"/etcdserverpb.KV/",
@@ -162,6 +164,16 @@ impl Visit {
                 .find(|(key, _)| *key == name.as_bytes())
                 .map(|(_, value)| value)
         };
+        let mut status = Box::new(HeaderMap::new());
+        if header(REDIRECT_HEADER).is_some()
+            && crate::status::from_error(state::Error::MemberUnhealthy)
+                .add_header(&mut status)
+                .is_ok()
+        {
+            status.insert(REDIRECT_HEADER, HeaderValue::from_static("true"));
+            return Admission::Fail(status);
+        }
+
         let path = head.path();
         // Other libraries would report the refusal to their application.
         let agent = String::from_utf8_lossy(header("user-agent").unwrap_or_default());

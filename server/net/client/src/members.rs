@@ -384,7 +384,11 @@ pub(crate) fn member_id(status: &StatusResponse) -> u64 {
 /// Whether a member may lack entries that others have applied.
 pub(crate) fn may_be_stale(status: &StatusResponse) -> bool {
     let backlog = status.raft_index.saturating_sub(status.raft_applied_index);
-    status.is_learner || status.leader == 0 || backlog > MAX_BACKLOG
+    let is_unhealthy = status
+        .errors
+        .iter()
+        .any(|error| contract::health::reason(error).is_some());
+    is_unhealthy || status.is_learner || status.leader == 0 || backlog > MAX_BACKLOG
 }
 
 /// Whether an error comes from the connection or a timeout, and not from a response of the member.

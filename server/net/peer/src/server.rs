@@ -44,7 +44,6 @@ pub(crate) fn router(transport: Arc<Transport>) -> Router {
         .route("/raft/stream/message/{from}", get(message_stream))
         .route("/raft/stream/msgapp/{from}", get(append_stream))
         .route("/raft/snapshot", post(receive_snapshot))
-        .route("/raft/probing", get(handle_probe))
         .route("/members", get(members))
         .route("/members/promote/{id}", post(promote))
         .route(hashkv::PATH, get(hash_kv))
@@ -57,6 +56,8 @@ pub(crate) fn router(transport: Arc<Transport>) -> Router {
             Arc::clone(&transport),
             run_on_handler_runtime,
         ))
+        // Outside of that layer, so that busy clients do not look like a slow network.
+        .route("/raft/probing", get(handle_probe))
         .with_state(transport)
 }
 

@@ -38,12 +38,14 @@ pub(super) struct Vitals {
     checks: VecDeque<(u64, Duration)>,
     /// When the last one was made, and in which term.
     last_check: Option<(Duration, u64)>,
-    /// When the last answered one was made, and its index.
+    /// When the last one was answered, and its index. A late answer still shows that there is a leader.
     confirmed_at: Option<Duration>,
     confirmed_index: u64,
     first_confirmed_index: Option<u64>,
     /// One bit for each of the last round trips, set if it was late.
     late_round_trips: u8,
+    /// Their moving average.
+    pub round_trip: Duration,
     /// Indexes that are not applied yet, and since when each is known to be committed.
     commit_marks: VecDeque<(u64, Duration)>,
     /// The oldest unfinished write, and since when it is the oldest.
@@ -167,24 +169,25 @@ impl Vitals {
     }
 
     pub fn record_read(&mut self, read: ReadReady, now: Duration) -> Option<Duration> {
+        // The reads of clients count too: under overload, the monitor's own wait behind them.
+        self.confirmed_at = self.confirmed_at.and(Some(now));
         let position = self.checks.iter().position(|(ctx, _)| *ctx == read.ctx)?;
         let (_, asked_at) = self.checks[position];
         self.checks.drain(..=position);
         let is_late = position > 0 || now > asked_at + LATE_TICKS * self.tick;
         self.late_round_trips = (self.late_round_trips << 1) | u8::from(is_late);
-        self.confirmed_at = Some(asked_at);
+        self.round_trip = (self.round_trip * 3 + now.saturating_sub(asked_at)) / 4;
+        self.confirmed_at = Some(now);
         self.confirmed_index = read.index;
         Some(asked_at)
     }
 
     pub fn tick(&mut self, driver: &mut Driver, unique_ctx: u64, now: Duration) {
         // A throttled process has fast round trips while it runs.
-        if self
-            .last_tick_at
-            .replace(now)
-            .is_some_and(|last| now > last + LATE_TICKS * self.tick)
-        {
+        let since_last_tick = now.saturating_sub(self.last_tick_at.replace(now).unwrap_or(now));
+        if since_last_tick > LATE_TICKS * self.tick {
             self.late_round_trips |= 1;
+            self.round_trip = self.round_trip.max(since_last_tick);
         }
         self.check_leader(driver, unique_ctx, now);
 

@@ -33,6 +33,21 @@ fn dead_leader_is_replaced_without_a_tick() {
 }
 
 #[test]
+fn unhealthy_member_campaigns_last() {
+    let (mut cluster, leader, followers) = three_members();
+    cluster.isolated.insert(leader);
+    cluster.node(followers[0]).driver.failover.is_unhealthy = true;
+    for follower in followers {
+        cluster.node(follower).driver.report_down(leader);
+    }
+    cluster.run_ticks(2);
+    assert_eq!(
+        cluster.node(followers[0]).driver.status().leader,
+        followers[1]
+    );
+}
+
+#[test]
 fn wrong_report_of_one_follower_changes_nothing() {
     let (mut cluster, leader, followers) = three_members();
     let term = cluster.node(leader).driver.status().term;

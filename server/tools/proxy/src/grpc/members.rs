@@ -2,6 +2,7 @@
 //! it breaks.
 
 use std::{
+    collections::VecDeque,
     error::Error,
     fmt,
     future::Future,
@@ -55,6 +56,9 @@ const NO_MEMBERS: &str = "there are no members to ask";
 const PROXY_IDS_HEADER: &str = "cairn-proxies";
 /// The response header that reports a loop.
 const LOOP_HEADER: &str = "cairn-proxy-loop";
+/// With this header, an unhealthy Cairn member refuses a call without executing it, and returns the header.
+const REDIRECT_HEADER: &str = "cairn-redirect";
+const REDIRECTED: &str = "the member is unhealthy";
 const LOOP_ERROR: &str =
     "the endpoints of this proxy lead back to it: give those of members in --endpoints";
 
@@ -108,6 +112,12 @@ struct Member {
 }
 
 impl Member {
+    fn was_just_unreachable(&self) -> bool {
+        self.unreachable_at
+            .lock()
+            .is_some_and(|time| time.elapsed() < UNREACHABLE_BACKOFF)
+    }
+
     fn uri(&self, path: PathAndQuery) -> Uri {
         let mut parts = uri::Parts::default();
         parts.scheme = Some(self.scheme.clone());
@@ -274,9 +284,18 @@ impl Members {
     pub async fn send_call(&self, call: &Call) -> Result<Response<Incoming>, Status> {
         let _permit = self.0.call_permits.acquire().await;
         let mut last_error = Status::unavailable(NO_MEMBERS);
-        for member in self.round_robin() {
-            match self.send(&member, call.request()).await {
+        let mut attempts: VecDeque<_> = self
+            .round_robin()
+            .into_iter()
+            .map(|member| (member, true))
+            .collect();
+        while let Some((member, may_redirect)) = attempts.pop_front() {
+            match self.send(&member, call.request(), may_redirect).await {
                 Ok(response) => return Ok(response),
+                // An unhealthy member is better than none.
+                Err(failure) if may_redirect && failure.status.message() == REDIRECTED => {
+                    attempts.push_back((member, false))
+                }
                 Err(CallFailure {
                     status,
                     is_undelivered,
@@ -292,6 +311,7 @@ impl Members {
         &self,
         member: &Member,
         mut request: Request<Body>,
+        may_redirect: bool,
     ) -> Result<Response<Incoming>, CallFailure> {
         let path = request.uri().path_and_query().cloned();
         *request.uri_mut() = member.uri(path.unwrap_or_else(|| PathAndQuery::from_static("/")));
@@ -299,7 +319,16 @@ impl Members {
         request
             .headers_mut()
             .append(PROXY_IDS_HEADER, self.0.id.clone());
+        if may_redirect {
+            request
+                .headers_mut()
+                .insert(REDIRECT_HEADER, HeaderValue::from_static("true"));
+        }
         let sent = match self.0.client.request(request).await {
+            Ok(response) if response.headers().contains_key(REDIRECT_HEADER) => Err(CallFailure {
+                status: Status::unavailable(REDIRECTED),
+                is_undelivered: true,
+            }),
             Ok(response) if member.detect_proxy_loop(&response) => Err(CallFailure {
                 status: loop_detected(),
                 is_undelivered: true,
@@ -327,10 +356,7 @@ impl Members {
         let (before, from_first) = endpoints.split_at(first_index);
         let mut members: Vec<Arc<Member>> = from_first.iter().chain(before).cloned().collect();
         // The sort is stable, so it only moves recently unreachable members to the end.
-        members.sort_by_key(|member| {
-            let unreachable_at = *member.unreachable_at.lock();
-            unreachable_at.is_some_and(|time| time.elapsed() < UNREACHABLE_BACKOFF)
-        });
+        members.sort_by_cached_key(|member| member.was_just_unreachable());
         members
     }
 }
@@ -348,11 +374,13 @@ impl Service<Request<Body>> for Members {
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let members = self.clone();
         Box::pin(async move {
-            let Some(member) = members.round_robin().into_iter().next() else {
+            let mut candidates = members.round_robin().into_iter();
+            let Some(member) = candidates.next() else {
                 return Err(Status::unavailable(NO_MEMBERS));
             };
+            let may_redirect = candidates.any(|other| !other.was_just_unreachable());
             members
-                .send(&member, request)
+                .send(&member, request, may_redirect)
                 .await
                 .map_err(|failure| failure.status)
         })
