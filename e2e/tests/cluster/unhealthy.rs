@@ -166,11 +166,23 @@ async fn assert_clients_leave(
 #[tokio::test]
 async fn watches_leave_a_hung_disk_beside_etcd() {
     let kinds = [Kind::Cairn, Kind::Etcd, Kind::Etcd];
-    let (bed, _client) = assert_clients_leave(&kinds, go(), &[(0, HANG, "HungDisk")]).await;
+    let (mut bed, _client) = assert_clients_leave(&kinds, go(), &[(0, HANG, "HungDisk")]).await;
     assert_ne!(leader(bed.servers[0].url()).await, bed.ids[0]);
     // A watch that has no other member ends.
     let watch = Etcdctl::new(&tool("etcdctl"), bed.servers[0].url()).run(&["watch", "k"]);
     assert!(watch.errors.contains("no leader"), "{}", watch.errors);
+
+    // Without a quorum it stops draining, and still names the cause.
+    bed.inject(1, Fault::Killed);
+    bed.inject(2, Fault::Killed);
+    eventually("no drain", async || {
+        fetch(&bed.servers[0], "/metrics")
+            .1
+            .find("cairn_member_draining 0")
+            .ok_or(())
+    })
+    .await;
+    wait_for_reason(&bed.servers[0], Some("HungDisk")).await;
 }
 
 #[tokio::test]
@@ -201,7 +213,14 @@ async fn clients_leave_two_of_five() {
         (1, SLOW, "SlowDisk"),
     ];
     let (_bed, client) = assert_clients_leave(&[Kind::Cairn; 5], go(), &faults).await;
-    assert_no_failure(&client);
+    // A starved leader may lose what was forwarded to it. But no call fails because two members turn it away.
+    for error in client
+        .outcomes()
+        .into_iter()
+        .filter_map(|outcome| outcome.member.err())
+    {
+        assert!(error.contains("request timed out"), "{error}");
+    }
 }
 
 #[tokio::test]

@@ -331,10 +331,11 @@ impl Raft {
         let status = self.driver.status();
         shared.revocations.forget_until(status.applied);
         self.pending.proposals.extend(self.pending.unsent.drain(..));
-        let lost = self
-            .pending
-            .taken
-            .tick(shared.published.load().applied.term, &status);
+        let lost = self.pending.taken.tick(
+            shared.published.load().applied.term,
+            &status,
+            self.driver.relay_ticks(),
+        );
         shared
             .counters
             .failed_proposals

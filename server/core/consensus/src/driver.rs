@@ -448,6 +448,10 @@ impl Driver {
                 return Err(Error::NoLeader);
             }
             MessageType::MsgTimeoutNow if !self.may_campaign() => return Ok(()),
+            MessageType::MsgTimeoutNow => self.failover.transferred_term = message.term + 1,
+            MessageType::MsgRequestVote if message.context == raft::CAMPAIGN_TRANSFER => {
+                self.failover.transferred_term = message.term
+            }
             MessageType::MsgHeartbeat => self.repeat_lost_acknowledgement(&message),
             // This vote arrived before the write of its request was reported as persisted. Treat it as lost: raft-rs
             // can become leader only when all its entries are durable.

@@ -11,6 +11,8 @@ use crate::{Driver, Error, store::entry_bytes};
 
 /// A follower keeps its proposals after this many missed heartbeats. They can then still go to the next leader.
 const SILENT_HEARTBEATS: usize = 3;
+/// See [`Driver::relay_ticks`].
+const MIN_RELAY_TICKS: usize = 2;
 /// Maximum bytes of other members' proposals that wait for a leader.
 const MAX_HELD_BYTES: usize = 64 << 20;
 /// Such proposals are dropped after this many election timeouts, long before their callers time out.
@@ -20,6 +22,8 @@ const HOLD_ELECTION_TIMEOUTS: usize = 2;
 pub(crate) struct Failover {
     /// An unhealthy member campaigns last.
     pub is_unhealthy: bool,
+    /// The last term that began with a leadership transfer.
+    pub transferred_term: u64,
     ticks: usize,
     turn: Option<Turn>,
     /// The last pre-vote that came while this member had a leader, with its tick. Its sender may have been the first to
@@ -84,6 +88,15 @@ impl Driver {
             self.take_turn();
         }
         true
+    }
+
+    /// For how many ticks the previous leader may still pass on proposals. After a transfer it is alive, but may be slow.
+    pub fn relay_ticks(&self) -> usize {
+        if self.failover.transferred_term == self.term() {
+            self.config.election_ticks
+        } else {
+            MIN_RELAY_TICKS
+        }
     }
 
     pub(crate) fn tick_failover(&mut self) {

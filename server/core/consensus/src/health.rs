@@ -38,6 +38,8 @@ const SLOW_DISK_AFTER: u32 = 3;
 const BEHIND_AFTER: u32 = 2;
 /// A member that lags this much would only let requests time out.
 const BLOCKED_AFTER: u32 = 5;
+/// A drain ends after this long without a majority that is well. An election among the others is shorter.
+const MAJORITY_LOST_AFTER: u32 = 3;
 /// How long a peer's answer stays valid.
 const ANSWER_LIFETIME: u32 = 3;
 /// The pause between two attempts to transfer leadership. Each blocks writes for up to an election timeout.
@@ -261,8 +263,11 @@ impl Monitor {
         let has_no_leader = symptom == Some(Reason::NoLeader);
         let is_draining = self.may_drain && self.episode.is_some();
         // These two are wrong however the others fare.
-        let plain_fault =
-            symptom.filter(|reason| has_no_leader || (is_stuck && *reason == Reason::HungDisk));
+        let is_disk_hung =
+            self.vitals.write_pending_for(now) >= BLOCKED_AFTER * self.election_timeout;
+        let plain_fault = is_disk_hung
+            .then_some(Reason::HungDisk)
+            .or(symptom.filter(|_| has_no_leader));
         self.verdict = Verdict {
             reason: self
                 .episode
@@ -337,7 +342,10 @@ impl Monitor {
             let is_connected = peer.is_some_and(
                 |peer| matches!(peer.answer, Answer::Report(report) if report.is_connected),
             );
-            (is_cut_off && is_connected) || self.is_better_off(peer, reason, symptom.is_some(), now)
+            // A leader that is starved of CPU may not even get to read the answers.
+            let is_unheard = peer.is_none() && self.is_silent(peer, now);
+            (is_cut_off && (is_connected || is_unheard))
+                || self.is_better_off(peer, reason, symptom.is_some(), now)
         };
         let has_majority = self.count_voters(driver, is_better_off) >= quorum(driver);
 
@@ -353,7 +361,8 @@ impl Monitor {
             if has_majority {
                 episode.last_majority_at = now;
             }
-            if now > episode.last_symptom_at + probation || now > episode.last_majority_at + timeout
+            if now > episode.last_symptom_at + probation
+                || now > episode.last_majority_at + MAJORITY_LOST_AFTER * timeout
             {
                 self.episode = None;
                 self.recovered_at = Some(now);

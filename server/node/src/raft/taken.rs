@@ -11,9 +11,6 @@ use proto::{etcdserverpb::InternalRaftRequest, raftpb::Entry};
 
 use super::{Proposal, ProposalHandle};
 
-/// The previous leader passes on the proposals that reached it during a transfer. They get this many ticks to arrive.
-const RELAY_TICKS: u32 = 2;
-
 struct Record {
     term: u64,
     deadline: Instant,
@@ -25,8 +22,8 @@ pub(super) struct Taken {
     records: Vec<Record>,
     /// The term of the last applied entry, and for how many ticks it has been that.
     term: u64,
-    ticks_in_term: u32,
-    /// The end of the log after [`RELAY_TICKS`].
+    ticks_in_term: usize,
+    /// The end of the log when the previous leader had had its time to pass on proposals.
     relayed_index: u64,
 }
 
@@ -67,17 +64,17 @@ impl Taken {
 
     /// Returns the IDs of the requests of earlier terms that the new leader lacks. They may still be on their way to it,
     /// so their outcome is unknown, and they must not be sent again.
-    pub fn tick(&mut self, applied_term: u64, status: &Status) -> Vec<u64> {
+    pub fn tick(&mut self, applied_term: u64, status: &Status, relay_ticks: usize) -> Vec<u64> {
         self.records
             .retain(|record| record.handle.strong_count() > 0);
         if std::mem::replace(&mut self.term, applied_term) != applied_term {
             self.ticks_in_term = 0;
         }
-        if self.ticks_in_term <= RELAY_TICKS {
+        if self.ticks_in_term <= relay_ticks {
             self.ticks_in_term += 1;
             self.relayed_index = status.last_index;
         }
-        if self.ticks_in_term <= RELAY_TICKS || status.applied < self.relayed_index {
+        if self.ticks_in_term <= relay_ticks || status.applied < self.relayed_index {
             return Vec::new();
         }
         let lost = self

@@ -186,7 +186,7 @@ impl Vitals {
         // A throttled process has fast round trips while it runs.
         let since_last_tick = now.saturating_sub(self.last_tick_at.replace(now).unwrap_or(now));
         if since_last_tick > LATE_TICKS * self.tick {
-            self.late_round_trips |= 1;
+            self.late_round_trips = (self.late_round_trips << 1) | 1;
             self.round_trip = self.round_trip.max(since_last_tick);
         }
         self.check_leader(driver, unique_ctx, now);
