@@ -158,6 +158,12 @@ impl Node {
         let (applier, inputs) = core.assemble(config, tls)?;
         let shared = Arc::clone(&applier.lock().shared);
 
+        // The first round of raft may come after the first wait for the replay.
+        shared
+            .raft
+            .committed
+            .store(driver.commit(), Ordering::Release);
+
         let peer_runtime = peer_runtime::start().context("could not start the peer thread")?;
         let transport = peers::start(&shared, client, &data.members, &peer_runtime);
         let outbox: Outbox = Arc::new(move |messages| transport.send(messages));
@@ -334,7 +340,7 @@ impl Node {
             return standby.wait_until_replayed().await;
         }
         if shared.site.is_superseded() {
-            return;
+            return site::wait_for_replay(shared).await;
         }
         let look_for_successor = async {
             // The task that watches the other site reports an error.

@@ -30,7 +30,7 @@ use succession::{
     Fence, Token,
     fork::{Relation, find_successor, has_missed, relate, yield_to},
 };
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use crate::{
@@ -323,12 +323,28 @@ async fn prepare_return(
         .remote
         .check_return(own_name, successor, request.without_claim)
         .await?;
+
+    // Only the engine is kept. The last entries of the log may need an election to count as committed.
+    wait_for_replay(shared).await;
+    let (_, last_index) = shared.log.last_synced().unwrap_or_default();
+    let _ = timeout(
+        shared.settings.request_timeout(),
+        shared.wait_applied(last_index),
+    )
+    .await;
     host::flush(shared).await;
     let seen_revision = shared.site.other_revision.load(Ordering::Relaxed);
     restart_as(
         shared,
         &Record::returning(successor, own_members(shared), seen_revision),
     )
+}
+
+/// Waits until the entries that are known to be committed are applied. That needs no quorum.
+pub(crate) async fn wait_for_replay(shared: &Shared) {
+    shared
+        .wait_applied(shared.raft.committed.load(Ordering::Acquire))
+        .await;
 }
 
 /// The promotion that a repeated request has asked for.

@@ -591,6 +591,33 @@ fn member_that_was_down_all_along_joins_the_site_that_has_returned() {
 }
 
 #[test]
+fn superseded_member_replays_its_log_before_it_returns() {
+    let folder = tempfile::tempdir().unwrap();
+    let [mut east, mut west] = ["east", "west"].map(|name| Site::new(folder.path(), name, 1));
+    let to_east = Link::to(&east.urls, Duration::ZERO);
+    east.launch_with(&[west.remote_flag()], |member| {
+        member.with_failpoints("beforeApplyOneEntryNormal=sleep(150)")
+    });
+    east.servers[0].wait_ready();
+    west.launch_standby(&[format!("--cairn-remote={}", to_east.endpoints())]);
+    west.wait_until_following(&east, "journal");
+    to_east.set_cut(true);
+    east.run_ok("put key only-east");
+    west.run_ok(&abandon(&cluster_id(&west)));
+    let way_back = abandon(&cluster_id(&west));
+    wait_until("the restart", || {
+        folder.path().join("east0/cairn-site.json").exists()
+    });
+
+    drop(west);
+    east.servers[0].kill();
+    east.servers[0].relaunch();
+    assert_eq!(east.wait_for_all(|_| true)["revision"], 2);
+    east.run_ok(&way_back);
+    assert_eq!(read(&east, "key"), "only-east");
+}
+
+#[test]
 fn wiped_member_of_a_former_primary_learns_its_role_at_its_own_site() {
     let folder = tempfile::tempdir().unwrap();
     let (mut east, west, to_east) = start_cut_pair(folder.path());
