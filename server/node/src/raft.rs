@@ -524,7 +524,8 @@ impl Raft {
                 for reader in readers {
                     let _ = reader.send(read.index);
                 }
-            } else if let Some(began) = self.monitor.record_read(read, self.shared.now()) {
+            }
+            if let Some(began) = self.monitor.record_read(read, self.shared.now()) {
                 self.shared.record_confirmed_leader(began);
             }
         }

@@ -39,8 +39,12 @@ fn dashboards() -> Vec<PathBuf> {
 
 /// The series that Prometheus has: those of members, of the operator, and its own.
 fn known_series() -> BTreeSet<String> {
-    let page = fs::read_to_string(root().join("docs/reference/operator-metrics.md")).unwrap();
-    let documented = page
+    let pages = ["operator", "server"]
+        .map(|program| {
+            fs::read_to_string(root().join(format!("docs/reference/{program}-metrics.md"))).unwrap()
+        })
+        .concat();
+    let documented = pages
         .lines()
         .filter_map(|line| line.strip_prefix("| `"))
         .filter_map(|row| row.split('`').next());
@@ -49,19 +53,8 @@ fn known_series() -> BTreeSet<String> {
     for family in documented.chain(families) {
         names.extend(["", "_bucket", "_count", "_sum"].map(|part| format!("{family}{part}")));
     }
-    // Prometheus's own series `up`, and Cairn's series that etcd does not have.
-    let other = [
-        "up",
-        "cairn_disk_free_bytes",
-        "cairn_site_role",
-        "cairn_snapshot_needed_bytes",
-        "cairn_standby_delay_seconds",
-        "cairn_standby_differs",
-        "cairn_standby_has_problem",
-        "cairn_standby_lag_seconds",
-        "cairn_tls_certificate_not_after_seconds",
-    ];
-    names.extend(other.map(str::to_owned));
+    // Prometheus's own series.
+    names.insert("up".to_owned());
     names
 }
 
