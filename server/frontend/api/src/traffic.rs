@@ -59,10 +59,17 @@ struct Sample {
 
 #[derive(Debug, Default)]
 struct ClientFlows {
-    last_address: Option<SocketAddr>,
-    by_prefix: HashMap<Vec<u8>, Flow>,
+    by_prefix: HashMap<Vec<u8>, Row>,
     /// Calls that name no key, such as the grant of a lease.
-    without_key: Flow,
+    without_key: Row,
+}
+
+#[derive(Debug, Default)]
+struct Row {
+    counts: Flow,
+    /// The connection that makes most of the calls, if one does: Boyer and Moore's majority vote.
+    address: Option<SocketAddr>,
+    lead: u64,
 }
 
 /// Ends its sample when it is dropped, so also when the caller disconnects.
@@ -155,12 +162,21 @@ impl Sample {
 
         self.flow_count += usize::from(!is_known);
         let client = self.clients.entry(call.client.clone()).or_default();
-        client.last_address = call.address;
-        match prefix {
-            None => &mut client.without_key,
-            Some(prefix) if !is_known => client.by_prefix.entry(prefix.to_vec()).or_default(),
-            Some(prefix) => (client.by_prefix.get_mut(prefix)).unwrap_or(&mut self.overflow),
+        let row = match prefix {
+            None => Some(&mut client.without_key),
+            Some(prefix) if !is_known => Some(client.by_prefix.entry(prefix.to_vec()).or_default()),
+            Some(prefix) => client.by_prefix.get_mut(prefix),
+        };
+        let Some(row) = row else {
+            return &mut self.overflow;
+        };
+
+        if row.lead == 0 || row.address == call.address {
+            (row.address, row.lead) = (call.address, row.lead + 1);
+        } else {
+            row.lead -= 1;
         }
+        &mut row.counts
     }
 
     fn into_flows(self) -> Vec<Flow> {
@@ -177,9 +193,14 @@ impl Sample {
             }
         };
         for (subject, client) in self.clients {
-            add(&subject, client.last_address, None, client.without_key);
-            for (prefix, counts) in client.by_prefix {
-                add(&subject, client.last_address, Some(prefix.into()), counts);
+            add(
+                &subject,
+                client.without_key.address,
+                None,
+                client.without_key.counts,
+            );
+            for (prefix, row) in client.by_prefix {
+                add(&subject, row.address, Some(prefix.into()), row.counts);
             }
         }
         add(&Subject::Others, None, Some(self.prefix), self.overflow);
@@ -215,6 +236,10 @@ mod tests {
     use super::*;
 
     fn count(traffic: &Traffic, operations: &[(OperationKind, &str)]) {
+        count_from(traffic, 1, operations);
+    }
+
+    fn count_from(traffic: &Traffic, port: u16, operations: &[(OperationKind, &str)]) {
         let operation = |&(kind, key): &(OperationKind, &str)| Operation {
             kind,
             key: key.to_owned().into(),
@@ -225,7 +250,7 @@ mod tests {
         traffic.count(&EndedCall {
             weight: 1,
             client: Subject::User("ann".into()),
-            address: None,
+            address: Some(([127, 0, 0, 1], port).into()),
             operations: &operations.iter().map(operation).collect::<Vec<_>>(),
             is_read: false,
             response_bytes: 100,
@@ -256,6 +281,21 @@ mod tests {
         let expected = [(&b"/a/x/"[..], [1, 16, 0, 0]), (b"/a/y/", [0, 0, 2, 100])];
         assert_eq!(counts.collect::<Vec<_>>(), expected);
         assert_eq!(traffic.next_weight(), 0);
+    }
+
+    #[test]
+    fn each_prefix_has_the_address_of_its_busiest_connection() {
+        let traffic = Traffic::default();
+        let sample = traffic.begin("/".into(), 1).unwrap();
+        for (port, key) in [(1, "/a/k"), (1, "/a/k"), (2, "/a/k"), (2, "/b/k")] {
+            count_from(&traffic, port, &[(OperationKind::Put, key)]);
+        }
+        let mut flows = sample.finish();
+        flows.sort_by_key(|flow| flow.prefix.clone());
+        assert_eq!(
+            [&flows[0].address, &flows[1].address],
+            ["127.0.0.1:1", "127.0.0.1:2"]
+        );
     }
 
     #[test]
