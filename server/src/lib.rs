@@ -9,8 +9,8 @@
 use std::process::ExitCode;
 
 use cli::{
-    check, export, grpc_proxy, inspect, keys, mcp_server, migrate, snapshot, standby, tcp_gateway,
-    usage,
+    admin, check, export, grpc_proxy, inspect, keys, mcp_server, migrate, snapshot, standby,
+    tcp_gateway, usage,
 };
 use config::Command;
 use process::{
@@ -62,6 +62,7 @@ pub fn main() -> ExitCode {
         Ok(Command::Standby(command)) => standby::start(&command),
         Ok(Command::Mcp(settings)) => mcp_server::start(&settings),
         Ok(Command::Keys(command)) => keys::start(&command),
+        Ok(Command::Admin(command)) => admin::start(&command),
         Ok(Command::Inspect(command)) => inspect::start(&command),
         Ok(Command::Usage { client, json }) => usage::start(&client, json),
         Ok(Command::Print(text)) => {

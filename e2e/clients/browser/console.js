@@ -151,6 +151,15 @@ async function editWithConflict() {
   await see("Undo to before this");
   assert.equal(await valueOf("/shop/announcement"), undefined);
 
+  await open("/edit?key=/shop/new.json");
+  await page.getByLabel("Value").fill('{"a": 1,}');
+  await press("Save");
+  await see("not valid JSON");
+  await check("broken-json");
+  await page.getByLabel("Save it all the same").check();
+  await press("Save");
+  await see("Changed at revision");
+
   await open("/keys?prefix=/shop/");
   await follow("New key");
   await page.getByLabel("Name").fill("banner");
@@ -176,6 +185,9 @@ async function undoDeletion() {
   await see("Wrote 299 keys, but skipped 1");
   await check("undone");
   assert.deepEqual([await valueOf("/shop/orders/0000"), await valueOf("/shop/orders/0299")], ["newer", order]);
+  await follow("Revert these writes");
+  await see("Delete 299 keys");
+  await check("revert");
 }
 
 async function findSpaceLoadAndLocks() {
@@ -211,8 +223,16 @@ async function showOverview() {
   await see("Green can be restored");
   assert.equal(await page.getByText("follower", { exact: true }).count(), 2);
   await check("overview");
-  await page.setViewportSize({ width: 420, height: 850 });
+  await page.setViewportSize({ width: 390, height: 850 });
   await check("narrow");
+  for (const [name, text] of [["space", "Largest keys"], ["load", "/shop/prices/"], ["locks", "scheduler-7d9f"]]) {
+    await open(`/${name}`);
+    await see(text);
+    await check(`narrow-${name}`);
+    const squeezed = await page.locator("td .name").evaluateAll((names) =>
+      names.filter((name) => name.clientWidth < 7 * Math.min(name.textContent?.length ?? 0, 20)).length);
+    assert.equal(squeezed, 0, `names in ${name}`);
+  }
   await page.setViewportSize({ width: 1360, height: 850 });
 
   await press("Light / dark");

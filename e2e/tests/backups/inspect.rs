@@ -87,6 +87,10 @@ fn prefix_comes_back_by_time_across_a_restore() {
     let earlier = run(&format!("{history} --to {before_deletion} -w json")).json_lines();
     assert_eq!(earlier, changes[..2]);
 
+    run(&format!("{history} --from 1798000000")).assert(1, &["write a Unix time as @1798000000"]);
+    run(&format!("{history} --from 2999-01-01T00:00Z"))
+        .assert(1, &["where the archive's log ends"]);
+
     let space = run(&format!(
         "du /app/ --at {before_deletion} --archive /backups/db -w json"
     ))

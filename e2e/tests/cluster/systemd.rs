@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use e2e::{Process, free_port, pages, programs_folder, tool};
+use e2e::{Process, free_port, pages, programs_folder};
 use tempfile::TempDir;
 
 const PAGE: &str = "docs/server/systemd.md";
@@ -61,8 +61,6 @@ impl Machines {
     /// Runs a script with the documented `ETCDCTL_` variables until it succeeds. Returns its output.
     fn run(&self, script: &str) -> String {
         let script = self.with_local_addresses(&(documented_script("export ETCDCTL_") + script));
-        let etcdctl = tool("etcdctl");
-        let tools = etcdctl.parent().unwrap().display();
         let mut shell = Command::new("sh");
         shell
             .args(["-ec", &script])
@@ -70,7 +68,7 @@ impl Machines {
             .env_clear()
             .env(
                 "PATH",
-                format!("{}:{tools}:/usr/bin:/bin", programs_folder().display()),
+                format!("{}:/usr/bin:/bin", programs_folder().display()),
             );
 
         let began = Instant::now();
@@ -115,9 +113,9 @@ impl Machines {
         }
     }
 
-    /// The ID of a member: the first column of its line in `etcdctl member list`.
+    /// The ID of a member: the first column of its line in `cairn member list`.
     fn member_id(&self, name: &str) -> String {
-        self.run("etcdctl member list")
+        self.run("cairn member list")
             .lines()
             .find(|line| line.contains(&format!(", {name}, ")))
             .and_then(|line| line.split(',').next())
@@ -165,7 +163,9 @@ fn documented_cluster_starts_grows_and_replaces_member() {
     machines.add_member("m5", "10.0.0.5");
 
     // Four voters remain: the last column of the list says whether a member is a learner.
-    let members = machines.run("etcdctl member list");
+    machines.run(&documented_script("endpoint health"));
+    machines.run(&documented_script("alarm disarm"));
+    let members = machines.run("cairn member list");
     assert_eq!(members.matches(", false\n").count(), 4, "{members}");
     assert!(!members.contains(", m3, "), "{members}");
     let value = machines.run("ETCDCTL_ENDPOINTS=https://10.0.0.5:2379 cairn get greeting");

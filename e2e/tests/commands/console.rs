@@ -16,7 +16,10 @@ use prost::Message;
 use tokio::time::sleep;
 
 use super::inspect::{Ended, cairn};
-use crate::clients::{libraries::run, mcp::wait_until};
+use crate::clients::{
+    libraries::run,
+    mcp::{store::StoreClient, wait_until},
+};
 
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// The folders of the store in the pictures, each with its number of keys and the size of their values.
@@ -44,7 +47,11 @@ fn start_console(folder: &Path, name: &str, endpoints: &str, flags: &[&str]) -> 
         flags,
     ]
     .concat();
-    let mut console = Process::cairn(&folder.join(name), &arguments, &[]);
+    let mut console = Process::cairn(
+        &folder.join(name),
+        &arguments,
+        &[("XDG_STATE_HOME", folder.to_str().unwrap())],
+    );
     console.wait_for("?secret=");
     wait_until("the link is complete", || console.log().ends_with('\n'));
     let link = console.log().lines().last().unwrap().to_owned();
@@ -71,18 +78,210 @@ fn request(address: &str, line: &str, headers: &[&str]) -> HttpResponse {
     .send(port)
 }
 
+/// A console, with a client that has logged in.
+struct Tab {
+    address: String,
+    cookie: String,
+    _console: Process,
+    _folder: tempfile::TempDir,
+}
+
+impl Tab {
+    fn open(endpoints: &str, flags: &[&str]) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let (console, link) = start_console(folder.path(), "console", endpoints, flags);
+        let (address, query) = link.trim_start_matches("http://").split_once('/').unwrap();
+        let login = request(
+            address,
+            &format!("GET /{query}"),
+            &[&format!("Host: {address}")],
+        );
+        Self {
+            address: address.to_owned(),
+            cookie: login.headers["set-cookie"]
+                .split(';')
+                .next()
+                .unwrap()
+                .to_owned(),
+            _console: console,
+            _folder: folder,
+        }
+    }
+
+    /// Returns the page, or the first update of a live part.
+    fn send(&self, method: &str, path: &str, body: &str) -> String {
+        let origin = format!("http://{}", self.address);
+        let headers = &[
+            ("Host", &*self.address),
+            ("Cookie", &self.cookie),
+            ("Origin", &origin),
+        ];
+        let mut response = HttpRequest {
+            method,
+            path,
+            headers,
+            body,
+        }
+        .open(self.address.rsplit(':').next().unwrap().parse().unwrap());
+        if path.starts_with("/live/") {
+            return std::iter::from_fn(|| response.line())
+                .find(|line| line.starts_with("data:"))
+                .unwrap();
+        }
+        response.read_all().body
+    }
+
+    fn get(&self, path: &str) -> String {
+        self.send("GET", path, "")
+    }
+}
+
+/// The value of the last such attribute before a text.
+#[track_caller]
+fn attribute_before(page: &str, attribute: &str, text: &str) -> String {
+    let (before, _) = page.split_once(text).expect(page);
+    before
+        .rsplit_once(&format!("{attribute}=\""))
+        .unwrap()
+        .1
+        .split('"')
+        .next()
+        .unwrap()
+        .replace("&amp;", "&")
+}
+
+#[track_caller]
+fn assert_has(page: &str, text: &str) {
+    assert!(page.contains(text), "{text}: {page}");
+}
+
 /// The HTML of the overview of these endpoints.
 pub(crate) fn fetch_overview(endpoints: &str) -> String {
+    Tab::open(endpoints, &[]).get("/")
+}
+
+#[test]
+fn overview_of_one_endpoint_names_a_dead_member() {
+    for kind in [Kind::Cairn, Kind::Etcd] {
+        let folder = tempfile::tempdir().unwrap();
+        let mut servers = Server::start_cluster(
+            folder.path(),
+            &["a", "b", "c"].map(|name| Member::new(kind, name)),
+        );
+        let tab = Tab::open(servers[0].url(), &[]);
+        let shows = |texts: &[&str]| texts.iter().all(|text| tab.get("/").contains(text));
+        wait_until("good health", || shows(&["Healthy", "take 1 more failure"]));
+        servers[2].kill();
+        wait_until("the dead member", || {
+            shows(&[
+                "Degraded",
+                "c: </strong>member is down",
+                "take no more failures",
+            ])
+        });
+    }
+}
+
+#[test]
+fn large_revision_is_listed_undone_and_reverted_whole() {
     let folder = tempfile::tempdir().unwrap();
-    let (_console, link) = start_console(folder.path(), "console", endpoints, &[]);
-    let (address, query) = link.trim_start_matches("http://").split_once('/').unwrap();
-    let host = &*format!("Host: {address}");
-    let login = request(address, &format!("GET /{query}"), &[host]);
-    let cookie = format!(
-        "Cookie: {}",
-        login.headers["set-cookie"].split(';').next().unwrap()
+    let server = Server::start(Kind::Cairn, folder.path(), &[]);
+    let store = StoreClient::new(server.url());
+    let keys = Vec::from_iter((0..120).map(|number| format!("/app/{}/{number:03}", number / 40)));
+    store.put(&Vec::from_iter(keys.iter().map(String::as_str)), b"v", 0);
+    let tab = Tab::open(server.url(), &["--write"]);
+    let feed = attribute_before(&tab.get("/keys?prefix=/app/"), "data-live", "Connecting");
+    Ended::of(&mut cairn(server.url(), "del --prefix /app/")).assert(0, &[]);
+    assert_has(&tab.get(&feed), "119 more keys in this revision");
+
+    let history = tab.get("/history");
+    assert_has(
+        &tab.get(&attribute_before(&history, "href", "117 more keys")),
+        "/app/0/003",
     );
-    request(address, "GET /", &[host, &cookie]).body
+    let plan = tab.get(&attribute_before(&history, "href", "Undo to before this"));
+    let button = attribute_before(&plan, "action", "Write 120 keys");
+    assert_has(
+        &Tab::open(server.url(), &["--write"]).send("POST", &button, ""),
+        "Nothing was written",
+    );
+
+    store.compact(store.put(&["/app/new"], b"v", 0));
+    assert_has(&tab.get(&feed), "may be missing");
+    assert_has(&tab.send("POST", &button, ""), "Wrote 120 keys");
+    let repeated = tab.send("POST", &button, "");
+    assert_has(&repeated, "earlier run of this plan wrote 120 keys");
+    let revert = tab.get(&attribute_before(&repeated, "href", "Revert these writes"));
+    tab.send(
+        "POST",
+        &attribute_before(&revert, "action", "Delete 120 keys"),
+        "",
+    );
+    assert_eq!(store.list("/").len(), 1);
+}
+
+#[test]
+fn save_changes_only_what_was_edited_and_warns_of_broken_json() {
+    let folder = tempfile::tempdir().unwrap();
+    let server = Server::start(Kind::Cairn, folder.path(), &[]);
+    let (store, tab) = (
+        StoreClient::new(server.url()),
+        Tab::open(server.url(), &["--write"]),
+    );
+    let revision = store.put(&["k"], b"[1,\n2,\n3]", 0);
+    let save = attribute_before(&tab.get("/edit?key=k"), "action", "<textarea");
+    tab.send("POST", &save, "value=[1,%0D%0A2,%0D%0A3]");
+    assert_has(&tab.send("POST", &save, "value=[1,"), "not valid JSON");
+    assert_has(
+        &Tab::open(server.url(), &["--write"]).send("POST", &save, "value=[]"),
+        "earlier console",
+    );
+    assert_eq!(store.put(&["k"], b"[1,\n2,\n9]", 0), revision + 1);
+
+    let conflict = tab.send("POST", &save, "value=[7,%0D%0A2,%0D%0A3]");
+    assert_has(&conflict, "[7,\n2,\n9]</textarea>");
+    tab.send(
+        "POST",
+        &attribute_before(&conflict, "action", "<textarea"),
+        "value=[1,&anyway=1",
+    );
+    assert_eq!(store.list("k")[0].value(), b"[1,");
+}
+
+#[test]
+fn restricted_user_sees_its_locks_and_each_claim_once() {
+    let folder = tempfile::tempdir().unwrap();
+    let server = Server::start(Kind::Cairn, folder.path(), &["--bcrypt-cost=4"]);
+    let store = StoreClient::new(server.url());
+    let lease = store.grant(600);
+    store.put(
+        &[
+            &format!("/app/lock/{lease:x}"),
+            &format!("/other/lock/{lease:x}"),
+            "/app/claims/c",
+            "/app/requests/owners/1/claims/c",
+        ],
+        b"",
+        lease,
+    );
+    for line in [
+        "user add root:pw",
+        "user add ann:pw",
+        "role add app",
+        "role grant-permission app read /app/ --prefix",
+        "user grant-role ann app",
+        "auth enable",
+    ] {
+        Ended::of(&mut cairn(server.url(), line)).assert(0, &[]);
+    }
+    for (user, sees_others) in [("--user=root:pw", true), ("--user=ann:pw", false)] {
+        let page = Tab::open(server.url(), &[user]).get("/live/locks");
+        assert_eq!(
+            ["/app/lock", "/app/claims/c", "owners", "/other/"].map(|text| page.contains(text)),
+            [true, true, false, sees_others],
+            "{page}"
+        );
+    }
 }
 
 #[tokio::test]
@@ -146,17 +345,8 @@ fn overview_shows_a_standby_and_its_lost_primary() {
     west.launch_standby(&[east.remote_flag()]);
     west.wait_until_following(&east, "journal");
 
-    let (_console, link) = start_console(folder.path(), "console", &west.endpoints(), &[]);
-    let (address, query) = link.trim_start_matches("http://").split_once('/').unwrap();
-    let host = format!("Host: {address}");
-    let login = request(address, &format!("GET /{query}"), &[&host]);
-    let cookie = &login.headers["set-cookie"];
-    let cookie = format!("Cookie: {}", cookie.split(';').next().unwrap());
-    let shows = |text: &str| {
-        request(address, "GET /", &[&host, &cookie])
-            .body
-            .contains(text)
-    };
+    let tab = Tab::open(&west.endpoints(), &[]);
+    let shows = |text: &str| tab.get("/").contains(text);
     wait_until("the feed", || {
         shows("<td>journal</td>") && shows("Standby") && shows("of the newest copy")
     });

@@ -86,7 +86,9 @@ impl Fixture {
 
     fn command(&self, line: &str) -> Command {
         let mut command = cairn(self.server.url(), line);
-        command.current_dir(self.folder.path());
+        command
+            .current_dir(self.folder.path())
+            .env("XDG_STATE_HOME", self.folder.path());
         command
     }
 
@@ -525,4 +527,123 @@ fn undo_refuses_the_backups_of_another_cluster() {
             assert_eq!(production.values("/"), expected);
         }
     }
+}
+
+/// The rest of the line after `start`.
+fn line_after<'a>(text: &'a str, start: &str) -> &'a str {
+    text.split_once(start).unwrap().1.lines().next().unwrap()
+}
+
+#[test]
+fn undo_beyond_the_quota_is_refused_and_outlasts_the_advised_compaction() {
+    for kind in [Kind::Cairn, Kind::Etcd, Kind::Etcd34] {
+        let fixture = Fixture::start(kind, &["--quota-backend-bytes=16000000"]);
+        let revision = fixture.fill("/app/", 100, &[7; 100_000]);
+        let expected = fixture.values("/app/");
+        fixture.run("del --prefix /app/").assert(0, &[]);
+        // etcd's size follows its commits, and this is one.
+        fixture.run("compaction 1 --physical").assert(0, &[]);
+        let undo = format!("undo /app/ --prefix --to {revision} --yes");
+        let refused = fixture
+            .run(&undo)
+            .assert(1, &["nothing was written", "quota", "cairn compaction"]);
+        assert_eq!(fixture.store.put(&["/other"], b"1", 0), revision + 2);
+
+        fixture
+            .run(&format!("compaction {} --physical", revision + 2))
+            .assert(0, &[]);
+        fixture.run("defrag --command-timeout=1m").assert(0, &[]);
+        fixture
+            .run(&format!(
+                "{undo} {}",
+                line_after(&refused.errors, "same command with ")
+            ))
+            .assert(0, &["Wrote 100 keys"]);
+        assert!(fixture.values("/app/") == expected);
+    }
+}
+
+#[test]
+fn deletion_of_all_keys_is_planned_once_and_reverted_exactly() {
+    let fixture = Fixture::start(Kind::Cairn, &[]);
+    fixture.store.put(&["/a", "b", "marker"], b"v", 0);
+    fixture.run("del --prefix ").assert(0, &[]);
+    let history = fixture
+        .run("history --prefix= --deleted")
+        .assert(0, &["--all-keys"]);
+    let shown = fixture.run(&format!(
+        "{} --dry-run",
+        line_after(&history.errors, "deletion: ")
+    ));
+    fixture.store.put(&["marker", "new"], b"v", 0);
+
+    let resume = format!("{} --yes", line_after(&shown.output, "this plan: "));
+    let twin = Fixture::start(Kind::Cairn, &[]);
+    twin.fill("other", 50, b"v");
+    twin.run(&resume).assert(1, &["another cluster"]);
+    let done = fixture
+        .run(&resume)
+        .assert(0, &["Wrote 2 keys", "done the same: 1 key"]);
+    fixture.run(&resume).assert(0, &["has been carried out"]);
+
+    let revert = line_after(&done.output, "these writes: ");
+    fixture.run(revert).assert(1, &["Delete 2 keys?"]);
+    fixture.run(&format!("{revert} --yes")).assert(0, &[]);
+    fixture.run(&resume).assert(1, &["and then reverted"]);
+    assert_eq!(fixture.run("get --prefix ").output, "marker\nv\nnew\nv\n");
+}
+
+#[test]
+fn undo_checks_the_rights_before_its_first_write() {
+    for kind in [Kind::Cairn, Kind::Etcd] {
+        let fixture = Fixture::start(kind, &["--bcrypt-cost=4"]);
+        fixture.fill("/a/", 200, b"v");
+        let undo = format!(
+            "undo --prefix / --to {} --yes --user=ann:pw",
+            fixture.fill("/b/", 1, b"v")
+        );
+        for line in [
+            "del --prefix /",
+            "user add root:pw",
+            "user add ann:pw",
+            "role add app",
+            "role grant-permission app read / --prefix",
+            "role grant-permission app write /a/ --prefix",
+            "user grant-role ann app",
+            "auth enable",
+        ] {
+            fixture.run(line).assert(0, &[]);
+        }
+        fixture
+            .run(&undo)
+            .assert(1, &["nothing was written", "may not write /b/0000"]);
+        fixture
+            .run("role grant-permission app write /b/ --prefix --user=root:pw")
+            .assert(0, &[]);
+        fixture.run(&undo).assert(0, &["Wrote 201 keys"]);
+    }
+}
+
+#[test]
+fn undo_and_du_wait_for_a_rate_and_respect_stored_bytes() {
+    let limits = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&limits, "{maxWaitSeconds: 0, prefixes: [{prefix: /slow/, requestsPerSecond: 20, burst: 1}, {prefix: /small/, storedBytes: 15kB}]}").unwrap();
+    let fixture = Fixture::start(
+        Kind::Cairn,
+        &[&format!("--cairn-limits-file={}", limits.path().display())],
+    );
+    fixture.store.put(&["/slow/a"], b"v", 0);
+    fixture.run("du /slow/").assert(0, &["/slow/a"]);
+    fixture
+        .run("undo --prefix /slow/ --to 1 --yes")
+        .assert(0, &["Wrote 1 key"]);
+
+    let revision = fixture.fill("/small/old", 10, &[7; 1000]);
+    fixture.run("del --prefix /small/").assert(0, &[]);
+    fixture.fill("/small/new", 10, &[7; 1000]);
+    fixture
+        .run(&format!(
+            "undo --prefix /small/ --to {revision} --only-missing --yes"
+        ))
+        .assert(1, &["nothing was written", "storedBytes"]);
 }

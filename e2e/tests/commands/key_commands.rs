@@ -1,5 +1,7 @@
 //! `cairn get`, `put`, `del` and `watch`, compared with etcdctl: the same arguments give the same output and exit code.
 
+mod admin;
+
 use std::{
     ffi::OsStr,
     fs::File,

@@ -364,7 +364,7 @@ fn errors_match_etcd_tools_and_change_nothing() {
 
     // For these files etcd's tools give little information, or panic. Cairn must name the problem.
     for (file, expected_message) in [
-        ("zipped.db", "decompress it with gunzip"),
+        ("zipped.db", "cannot be unpacked"),
         ("cut.db", "is cut off"),
         ("empty.db", "is empty"),
         ("missing.db", "No such file"),

@@ -474,8 +474,10 @@ fn parse_stateful_set(text: &str) -> Result<String, String> {
 }
 
 fn parse_time(text: &str) -> Result<Timestamp, String> {
-    text.parse()
-        .map_err(|_| "expected a time with its zone, such as 2026-12-24T18:00:00Z".to_owned())
+    units::parse_time(text, Timestamp::now()).ok_or_else(|| {
+        "expected a time with its zone, such as 2026-12-24T18:00:00Z, or a time ago such as 90m"
+            .to_owned()
+    })
 }
 
 #[cfg(test)]

@@ -6,9 +6,7 @@ use snafu::CleanedErrorText;
 
 /// Parses a duration above zero, such as `60s`.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let parsed: Result<jiff::SignedDuration, _> = text.parse();
-    let parsed = parsed.ok().and_then(|time| Duration::try_from(time).ok());
-    parsed
+    units::parse_duration(text)
         .filter(|time| !time.is_zero())
         .ok_or_else(|| "expected a time such as 500ms, 60s or 2m".to_owned())
 }

@@ -177,7 +177,7 @@ impl InitialCluster {
             ensure!(
                 began.elapsed() < JOIN_TIMEOUT,
                 "the existing cluster has no member with the peer URLs {}; add it first, with \
-                 'etcdctl member add'",
+                 'cairn member add'",
                 own_peer_urls.join(",")
             );
             sleep(RETRY_DELAY).await;
@@ -235,9 +235,11 @@ async fn check_cluster_version(
     // A low cluster version does not prove that a member is old: a restored cluster keeps the version of its snapshot
     // until all members have reported theirs. So ask each member.
     if cluster_version.is_none_or(|cluster_version| cluster_version < version::MIN_CLUSTER) {
-        refuse_pre_3_6_peers(client, members.iter(), own_id).await.context(
-            "could not join the cluster; remove this member from it with 'etcdctl member remove'",
-        )?;
+        refuse_pre_3_6_peers(client, members.iter(), own_id)
+            .await
+            .context(
+                "could not join the cluster; remove this member from it with 'cairn member remove'",
+            )?;
     }
 
     let Some(newer) =

@@ -81,7 +81,7 @@ impl InitialCheck<'_> {
         ensure!(
             mismatches == 0,
             "{member} found data inconsistency with peers: its keys differ from those of {mismatches} \
-             of {} at revision {}. Find out which one is wrong ('etcdctl endpoint hashkv --cluster'); \
+             of {} at revision {}. Find out which one is wrong ('cairn endpoint hashkv --cluster'); \
              remove it from the cluster, delete its data directory and add it again",
             peers.len(),
             hash.revision

@@ -338,7 +338,7 @@ fn check_disk(policy: &Policy, shared: &Shared, was_just_disarmed: bool) -> io::
             );
             // If the disk is too full for the marker, a user must disarm the alarm after a restart.
             if let Err(error) = File::create(policy.low_space_marker_path()) {
-                warn!(%error, "could not create the low-water marker; after a restart, run 'etcdctl alarm disarm' once space is free");
+                warn!(%error, "could not create the low-water marker; after a restart, run 'cairn alarm disarm' once space is free");
             }
         }
         Step::DisarmAlarm => info!("free-bytes" = free, "the disk has enough free space again"),

@@ -57,7 +57,7 @@ impl NodeBackend {
             Err(_) => "does not exist: add it",
         };
         Err(Reason::User.because(format!(
-            "its user {name:?} {problem} with etcdctl user add --no-password"
+            "its user {name:?} {problem} with cairn user add --no-password"
         )))
     }
 

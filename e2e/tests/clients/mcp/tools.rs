@@ -357,3 +357,25 @@ fn concurrent_calls_with_one_key_get_one_claim() {
             .expect_success("renew", handle_args(answers[0].as_ref().unwrap()));
     });
 }
+
+#[test]
+fn page_of_the_history_ends_between_revisions_or_says_so() {
+    on_etcd_and_cairn(&[], |fixture| {
+        let large = fixture
+            .store
+            .put(&["mcp/keys/a", "mcp/keys/b", "mcp/keys/c"], b"v", 0);
+        fixture.store.put(&["mcp/keys/d"], b"v", 0);
+        let first = fixture.mcp.expect_success("history", json!({"limit": 2}));
+        assert_eq!(
+            (field_of_each(&first["changes"], "key"), &first["more"]),
+            (json!(["d"]), &json!(true))
+        );
+        let second = fixture
+            .mcp
+            .expect_success("history", json!({"limit": 2, "to_revision": large}));
+        assert!(
+            second["notes"].to_string().contains("call diff"),
+            "{second}"
+        );
+    });
+}

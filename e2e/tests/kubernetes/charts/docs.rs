@@ -70,7 +70,7 @@ const EXCUSED_COMMANDS: &[(&str, &str)] = &[
          --from-file=tls.key",
         "it involves only kubectl, and a tested command writes its input files",
     ),
-    ("etcdctl auth disable", COVERED_BY_MODEL),
+    ("cairn auth disable", COVERED_BY_MODEL),
     ("etcdctl auth enable", COVERED_BY_MODEL),
     ("etcdctl member add", ONLY_MENTIONED),
     ("etcdctl member remove", ONLY_MENTIONED),

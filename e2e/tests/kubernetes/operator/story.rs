@@ -556,11 +556,7 @@ impl Fixture {
         assert!(defrag_run["message"].is_null(), "{defrag_run}");
         load.stop_and_verify("members are defragmented");
         // No alarm is active, because the operator disarms alarms itself. This only checks that the command works.
-        self.run_doc_command(
-            "docs/troubleshooting/alerts.md",
-            "etcdctl alarm disarm",
-            &[],
-        );
+        self.run_doc_command("docs/troubleshooting/alerts.md", "cairn alarm disarm", &[]);
         self.assert_not_restarted(&before);
     }
 
@@ -714,7 +710,7 @@ impl Fixture {
         // All members have the same data. The hash is the second column.
         let hashes = self.run_doc_command(
             "docs/troubleshooting/conditions.md",
-            "etcdctl endpoint hashkv",
+            "cairn endpoint hashkv",
             &[],
         );
         let member_hashes: Vec<&str> = hashes

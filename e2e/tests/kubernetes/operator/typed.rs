@@ -40,7 +40,8 @@ impl Fixture {
         replacements: &[(&str, &str)],
     ) -> Output {
         let command = fill_placeholders(&pages::command(page, search_text), replacements);
-        let exports = if command.starts_with("etcdctl") && !command.contains("--endpoints") {
+        let is_client = command.starts_with("etcdctl") || command.starts_with("cairn ");
+        let exports = if is_client && !command.contains("--endpoints") {
             self.etcdctl_exports()
         } else {
             String::new()
@@ -48,7 +49,8 @@ impl Fixture {
         let work_dir = self.work_dir.path().display();
         // Stop the command's background process when the command ends.
         let script = format!(
-            "cd {work_dir}; {exports}\n{command}\nended=$?; kill $! 2> /dev/null; exit $ended"
+            "cd {work_dir}; cairn() {{ '{}' \"$@\"; }}; {exports}\n{command}\nended=$?; kill $! 2> /dev/null; exit $ended",
+            e2e::program(e2e::Kind::Cairn).display()
         );
         self.k8s.script(&script).unwrap()
     }

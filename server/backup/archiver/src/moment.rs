@@ -8,6 +8,7 @@ use archive::{
     plan::{self, Plan, Stop, Stretch, Target, Unrestorable, format_time},
     timeline,
 };
+use inspect::Point;
 use jiff::Timestamp;
 
 use super::{newest, now};
@@ -22,28 +23,21 @@ const MAX_OBJECTS_AT_TIME: usize = 256;
 /// # Errors
 /// The text is not a time, a revision or an index.
 pub(super) fn parse(text: &str) -> anyhow::Result<Target> {
-    let invalid_message = || {
-        format!(
-            "--to={text} is no moment: give a time with its zone such as 2026-12-24T18:00:00Z, revision=N or index=N, or \
-             leave it out for the newest moment"
-        )
-    };
-    if text.is_empty() || text == "newest" {
+    if text.is_empty() {
         return Ok(Target::Newest);
     }
-    if let Some(revision) = text.strip_prefix("revision=") {
-        let revision = revision.parse().ok().filter(|revision| *revision > 0);
-        return revision.map(Target::Revision).with_context(invalid_message);
+    Point::parse(text, Timestamp::now())
+        .map(to_target)
+        .context("--to")
+}
+
+pub(super) fn to_target(point: Point) -> Target {
+    match point {
+        Point::Newest => Target::Newest,
+        Point::Revision(revision) => Target::Revision(revision),
+        Point::Index(index) => Target::Index(index),
+        Point::Time(time) => Target::Time(time.as_millisecond()),
     }
-    if let Some(index) = text.strip_prefix("index=") {
-        return index
-            .parse()
-            .ok()
-            .map(Target::Index)
-            .with_context(invalid_message);
-    }
-    let time: Timestamp = text.parse().ok().with_context(invalid_message)?;
-    Ok(Target::Time(time.as_millisecond()))
 }
 
 /// The base and the log objects that lead to a moment.
@@ -363,23 +357,24 @@ mod tests {
         for (text, expected) in [
             ("", Target::Newest),
             ("revision=7", Target::Revision(7)),
+            ("7", Target::Revision(7)),
+            ("2026-12-24 18:00:00 UTC", time),
             ("index=0", Target::Index(0)),
             ("2026-12-24T18:00:00Z", time),
             ("2026-12-24 19:00:00+01:00", time),
         ] {
             assert_eq!(parse(text).unwrap(), expected, "{text}");
         }
-        // Invalid: a bare number, a missing or negative revision, a time without a zone or a date.
+        // Invalid: a missing or negative revision, a time without a zone or a date.
         for text in [
-            "7",
             "revision=",
             "revision=-1",
             "2026-12-24T18:00:00",
             "18:00",
             "now",
         ] {
-            let error = parse(text).unwrap_err().to_string();
-            assert!(error.contains("revision=N"), "{error}");
+            let error = format!("{:#}", parse(text).unwrap_err());
+            assert!(error.contains("give a revision"), "{error}");
         }
     }
 }

@@ -3,10 +3,10 @@
 
 use std::{path::Path, sync::Arc};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use archive::{
     Archive, Cause, Coverage, Listing,
-    plan::{self, Plan, Stop, Stretch, Target, format_time},
+    plan::{self, Plan, Stop, Stretch, format_time},
 };
 use config::SourceFlags;
 use inspect::{
@@ -21,7 +21,7 @@ use tokio::{sync::mpsc, task::spawn_blocking};
 use tonic::async_trait;
 
 use super::{
-    moment::{self, RestoreSource},
+    moment::{self, RestoreSource, to_target},
     newest, open_archive,
     progress::with_progress,
     read_keys,
@@ -59,11 +59,12 @@ pub async fn open_source(flags: &SourceFlags) -> Result<Option<Source>> {
 }
 
 async fn import_snapshot(path: &Path, scratch: &ScratchDir) -> Result<Source> {
-    let bytes = path.metadata()?.len();
-    let temp_dir = scratch.create_temp_dir(contract::room::free_bytes_to_install(bytes))?;
-    let path = path.to_owned();
+    let (path, scratch) = (path.to_owned(), scratch.clone());
     let import = spawn_blocking(move || {
-        let snapshot = snapshot::Snapshot::open(&path)?;
+        let snapshot =
+            snapshot::Snapshot::open_with_scratch(&path, scratch.create_temp_dir(0)?.path())?;
+        let temp_dir =
+            scratch.create_temp_dir(contract::room::free_bytes_to_install(snapshot.bytes()))?;
         snapshot.verify()?;
         // Engines are named after a raft index above 0. Nothing here depends on it.
         let index = 1;
@@ -83,14 +84,6 @@ struct Reader {
     /// The ID of the only history to read; empty for all.
     history: String,
     scratch: ScratchDir,
-}
-
-fn to_target(point: Point) -> Target {
-    match point {
-        Point::Newest => Target::Newest,
-        Point::Revision(revision) => Target::Revision(revision),
-        Point::Time(time) => Target::Time(time.as_millisecond()),
-    }
 }
 
 fn to_timestamp(millis: i64) -> Timestamp {
@@ -118,9 +111,11 @@ impl inspect::Archive for Reader {
     }
 
     async fn changes(&self, query: &Query, visit: Visit<'_>) -> Result<inspect::Coverage> {
+        let query = &self.with_revisions_for_indexes(query.clone()).await?;
         let listings = moment::list_for_target(&self.archive, to_target(query.up_to)).await?;
         let mut notes = Vec::new();
         let mut searched = Vec::new();
+        check_start(self.select(&listings)?, query)?;
         for listing in self.select(&listings)? {
             let gaps = Coverage::of(listing).gaps.into_iter();
             // An untimed period has all its entries.
@@ -194,6 +189,16 @@ impl inspect::Archive for Reader {
 }
 
 impl Reader {
+    async fn with_revisions_for_indexes(&self, mut query: Query) -> Result<Query> {
+        for point in query.after.iter_mut().chain([&mut query.up_to]) {
+            if let Point::Index(_) = point {
+                *point =
+                    Point::Revision(inspect::Archive::state_at(self, *point).await?.0.revision);
+            }
+        }
+        Ok(query)
+    }
+
     /// The histories to read, the oldest first.
     fn select<'a>(&self, listings: &'a [Listing]) -> Result<&'a [Listing]> {
         if self.history.is_empty() {
@@ -228,6 +233,41 @@ impl Reader {
     }
 }
 
+/// Refuses a search that could only find nothing.
+fn check_start(listings: &[Listing], query: &Query) -> Result<()> {
+    let is_reversed = match (query.after, query.up_to) {
+        (Some(Point::Revision(start)), Point::Revision(end)) => start > end,
+        (Some(Point::Time(start)), Point::Time(end)) => start > end,
+        _ => false,
+    };
+    ensure!(
+        !is_reversed,
+        "the start is after the end: swap --from and --to"
+    );
+
+    let logs = listings.iter().flat_map(|listing| &listing.logs);
+    let revision = logs
+        .clone()
+        .map(|log| log.revision)
+        .max()
+        .unwrap_or(i64::MAX);
+    // A log object without times may be of any time.
+    let until = logs
+        .map(|log| if log.until == 0 { i64::MAX } else { log.until })
+        .max()
+        .unwrap_or(i64::MAX);
+    match query.after {
+        Some(Point::Revision(start)) if start > revision => bail!(
+            "the start is after revision {revision}, where the archive's log ends. A number is a revision: write a Unix time as @{start}"
+        ),
+        Some(Point::Time(start)) if start.as_millisecond() > until => bail!(
+            "the start is after {}, where the archive's log ends. For later changes, read the cluster with --from {revision}",
+            format_time(until)
+        ),
+        _ => Ok(()),
+    }
+}
+
 fn revision_of(point: Option<Point>) -> Option<i64> {
     match point? {
         Point::Revision(revision) => Some(revision),
@@ -238,7 +278,7 @@ fn revision_of(point: Option<Point>) -> Option<i64> {
 /// Whether the state with this revision and time (0 if unknown) is known to be later than `point`.
 fn is_later(revision: i64, time: i64, point: Point) -> bool {
     match point {
-        Point::Newest => false,
+        Point::Newest | Point::Index(_) => false,
         Point::Revision(limit) => revision > limit,
         Point::Time(limit) => time > limit.as_millisecond(),
     }

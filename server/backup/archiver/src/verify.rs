@@ -288,7 +288,7 @@ pub(super) async fn verify_base(
             .collect();
         Ok((!different.is_empty()).then(|| format!(
             "{} differ between the base at index {} of member {} and the replay from index {} of member {}. One of the \
-             members may be corrupt: compare them with 'etcdctl endpoint hashkv --cluster'",
+             members may be corrupt: compare them with 'cairn endpoint hashkv --cluster'",
             different.join(", "), to.index, to.member_id, from.index, from.member_id
         )))
     };

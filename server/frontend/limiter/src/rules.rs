@@ -9,7 +9,7 @@ use std::{
 
 use bytesize::ByteSize;
 use ipnet::IpNet;
-use serde::Deserialize;
+use serde::{Deserialize, de::Error as _};
 
 use crate::Subject;
 
@@ -60,6 +60,25 @@ fn default_if_empty<'de, D: serde::Deserializer<'de>>(
     Option::deserialize(deserializer).map(|value| Some(value.unwrap_or_default()))
 }
 
+/// A template leaves a field empty if its variable is unset. That must not lift the limit.
+fn limit<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Option<T>, D::Error> {
+    Option::deserialize(deserializer)?
+        .map(Some)
+        .ok_or_else(|| D::Error::custom("a limit is empty: give a value, or remove the field"))
+}
+
+fn size_limit<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<ByteSize>, D::Error> {
+    let text: String = limit(deserializer)?.unwrap_or_default();
+    let bytes = units::parse_size(&text).or_else(|| serde_saphyr::from_str(&text).ok());
+    bytes
+        .map(|bytes| Some(ByteSize(bytes)))
+        .ok_or_else(|| D::Error::custom(format!("{text:?} is no size: give one such as 10MiB")))
+}
+
 /// The limits for each client that the rule matches, or for one prefix. A field that is not set means no limit.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
@@ -68,12 +87,18 @@ pub struct Rule {
     name: Option<String>,
     /// The key prefix that a rule of the `prefixes` list applies to.
     prefix: Option<String>,
+    #[serde(default, deserialize_with = "limit")]
     pub(crate) requests_per_second: Option<f64>,
     burst: Option<u32>,
+    #[serde(default, deserialize_with = "size_limit")]
     pub(crate) bytes_per_second: Option<ByteSize>,
+    #[serde(default, deserialize_with = "limit")]
     pub(crate) concurrent_requests: Option<u32>,
+    #[serde(default, deserialize_with = "limit")]
     pub(crate) watches: Option<u64>,
+    #[serde(default, deserialize_with = "limit")]
     pub(crate) leases: Option<u64>,
+    #[serde(default, deserialize_with = "size_limit")]
     stored_bytes: Option<ByteSize>,
     /// The keys that count for a client's `stored_bytes`. The store does not know which client wrote a key.
     key_prefix: Option<String>,

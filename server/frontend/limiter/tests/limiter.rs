@@ -73,6 +73,7 @@ fn rules_parse_from_yaml_and_json_variants() {
     for equivalent in [
         format!("\u{feff}{}", yaml.replace('\n', "\r\n")),
         format!("---\n# Limits\n{}", yaml.replace("2Mi", "2 MiB")),
+        yaml.replace("2Mi", "2.097152e+06"),
         r#"{"clients": [{"name": "a", "bytesPerSecond": 2097152}], "fairShare": {}}"#.to_owned(),
     ] {
         assert_eq!(
@@ -94,6 +95,11 @@ fn rules_parse_from_yaml_and_json_variants() {
 fn invalid_file_is_refused_with_location() {
     // (content of the file, part of the expected error)
     for (text, expected_text) in [
+        (
+            "prefixes:\n- prefix: /a/\n  storedBytes:\n",
+            "a limit is empty",
+        ),
+        ("clients: [{name: a, watches: null}]", "a limit is empty"),
         (
             "clients: [{name: a, requestPerSecond: 1}]",
             "requestsPerSecond",

@@ -278,7 +278,7 @@ impl Survey {
                 listed.id, listed.name, listed.client_ur_ls
             );
             let remedy = "A cut-over must see each member stop. Give its URL in --from, start it, or remove it with \
-                          'etcdctl member remove'.";
+                          'cairn member remove'.";
             self.refuse("MemberUnreachable", problem, remedy);
             return None;
         };
@@ -313,7 +313,7 @@ impl Survey {
                 Alarm::Other(kind) => self.refuse(
                     "Alarm",
                     format!("the alarm {kind} is raised"),
-                    "Remove its cause, and run 'etcdctl alarm disarm'. Another alarm would let writes pass the fence.",
+                    "Remove its cause, and run 'cairn alarm disarm'. Another alarm would let writes pass the fence.",
                 ),
             }
         }
@@ -418,7 +418,7 @@ impl Survey {
             }
 
             if hashes.len() > 1 {
-                let remedy = "Find the member with the other hash by 'etcdctl endpoint hashkv --cluster', and replace it.";
+                let remedy = "Find the member with the other hash by 'cairn endpoint hashkv --cluster', and replace it.";
                 self.refuse(
                     "HashesDiffer",
                     format!("the members have different data at revision {revision}"),
@@ -427,7 +427,7 @@ impl Survey {
             }
             return Ok(());
         }
-        let remedy = "If clients compact every few seconds, pause that. Otherwise compare 'etcdctl endpoint hashkv --cluster'.";
+        let remedy = "If clients compact every few seconds, pause that. Otherwise compare 'cairn endpoint hashkv --cluster'.";
         self.refuse(
             "HashesUnknown",
             "the members gave no hashes of one revision and compaction".to_owned(),

@@ -11,6 +11,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod compressed;
 mod database;
 mod error;
 mod snapshot;

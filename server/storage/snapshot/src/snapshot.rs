@@ -11,7 +11,7 @@ use aws_lc_rs::digest;
 use bolt::Database;
 use state::{BucketRow, BucketSink, BucketSource, CopyError};
 
-use crate::{Error, Rows};
+use crate::{Error, Rows, compressed::decompress};
 
 /// The size of a SHA-256, and the smallest page size. With these, etcd's tools infer from a file's length whether it
 /// has a checksum.
@@ -19,9 +19,8 @@ const CHECKSUM_BYTES: u64 = 32;
 const MIN_PAGE_BYTES: u64 = 512;
 /// How many bytes are read at a time to compute the checksum.
 const READ_CHUNK_BYTES: usize = 1 << 20;
-/// The first bytes of compressed files, each with the program that decompresses them.
-const COMPRESSION_MAGICS: [(&[u8], &str); 4] = [
-    (b"\x1f\x8b", "gunzip"),
+/// The first bytes of compressed files that are not read, each with the program that decompresses them.
+const COMPRESSION_MAGICS: [(&[u8], &str); 3] = [
     (b"\x28\xb5\x2f\xfd", "unzstd"),
     (b"BZh", "bunzip2"),
     (b"\xfd7zXZ", "unxz"),
@@ -32,15 +31,24 @@ const COMPRESSION_MAGICS: [(&[u8], &str); 4] = [
 pub struct Snapshot {
     path: PathBuf,
     file: File,
+    bytes: u64,
     database: Database<File>,
 }
 
 impl Snapshot {
-    /// Opens a snapshot, or an etcd's `member/snap/db`. Only its first pages are read.
+    /// Opens a snapshot, or an etcd's `member/snap/db`. Only its first pages are read, unless it is in gzip or zip.
     ///
     /// # Errors
     /// Why the file is not a snapshot, and what to do.
     pub fn open(path: &Path) -> Result<Self, Error> {
+        Self::open_with_scratch(path, &std::env::temp_dir())
+    }
+
+    /// Like [`Snapshot::open`], with the folder in which a compressed file is unpacked.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn open_with_scratch(path: &Path, scratch: &Path) -> Result<Self, Error> {
         let file = File::open(path).map_err(Error::disk("open", path))?;
         let unusable = |problem: String| Error::Snapshot {
             path: path.to_owned(),
@@ -64,12 +72,14 @@ impl Snapshot {
             Ok(()) | Err(std::fs::TryLockError::Error(_)) => {}
         }
 
+        let file = decompress(file, scratch).map_err(|error| unusable(format!("cannot be unpacked in {}: {error}. Copy it again, or unpack it with gunzip or unzip", scratch.display())))?;
+        let bytes = file.metadata().map_err(Error::disk("read", path))?.len();
         if let Some(program) = detect_decompressor(&file).map_err(Error::disk("read", path))? {
             return Err(unusable(format!(
                 "is compressed: decompress it with {program} first"
             )));
         }
-        if metadata.len() == 0 {
+        if bytes == 0 {
             return Err(unusable("is empty: use another file".to_owned()));
         }
 
@@ -79,8 +89,14 @@ impl Snapshot {
         Ok(Self {
             path: path.to_owned(),
             file,
+            bytes,
             database,
         })
+    }
+
+    /// The size of the file, without compression.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
     }
 
     /// The bbolt database in the file.

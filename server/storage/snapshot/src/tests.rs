@@ -240,3 +240,55 @@ fn bad_input_is_refused_and_leaves_nothing() {
     cluster.members[0].peer_urls = vec!["http://b:1".to_owned()];
     assert_cluster_refused(&cluster, "a=http://b:1,b=http://b:1 has duplicate url");
 }
+
+#[test]
+fn gzip_and_zip_with_one_file_are_read() {
+    use std::io::Write;
+
+    let folder = tempfile::tempdir().unwrap();
+    let path = write_empty_snapshot(folder.path());
+    let content = fs::read(&path).unwrap();
+    let hash_of = |bytes: &[u8]| {
+        fs::write(&path, bytes).unwrap();
+        Snapshot::open(&path)
+            .map(|snapshot| snapshot.status().unwrap().hash)
+            .map_err(|error| error.to_string())
+    };
+    let zip = |names: &[&str]| {
+        let mut archive = rawzip::ZipArchiveWriter::new(Vec::new());
+        for name in names {
+            let (mut entry, config) = archive
+                .new_file(*name)
+                .compression_method(rawzip::CompressionMethod::DEFLATE)
+                .start()
+                .unwrap();
+            let mut writer = config.wrap(flate2::write::DeflateEncoder::new(
+                &mut entry,
+                flate2::Compression::fast(),
+            ));
+            writer.write_all(&content).unwrap();
+            let (encoder, descriptor) = writer.finish().unwrap();
+            encoder.finish().unwrap();
+            entry.finish(descriptor).unwrap();
+        }
+        archive.finish().unwrap()
+    };
+    let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    gzip.write_all(&content).unwrap();
+
+    for mut compressed in [
+        gzip.finish().unwrap(),
+        zip(&["snapshot"]),
+        zip(&["snapshot", "__MACOSX/._snapshot"]),
+    ] {
+        assert_eq!(hash_of(&compressed).unwrap(), hash_of(&content).unwrap());
+        assert!(hash_of(&compressed[..compressed.len() - 9]).is_err());
+        compressed[80..90].fill(0x55);
+        assert!(hash_of(&compressed).is_err());
+    }
+    assert!(
+        hash_of(&zip(&["a", "b"]))
+            .unwrap_err()
+            .contains("more than one file")
+    );
+}

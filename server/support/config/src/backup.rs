@@ -297,7 +297,7 @@ pub(crate) struct RunArgs {
 
 #[derive(Args)]
 pub(crate) struct RestoreArgs {
-    /// The restore point: a time such as 2026-12-24T18:00:00Z, revision=N or index=N; by default the newest
+    /// The restore point: a time such as 2026-12-24T18:00:00Z, a time ago such as 90m, a revision, or index=N; by default the newest
     #[arg(long, value_name = "POINT")]
     to: Option<String>,
     /// The ID of the history to restore from, as 'cairn backup list' shows it, if several contain the restore point

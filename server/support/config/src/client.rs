@@ -93,7 +93,7 @@ pub(crate) const CLIENT_FLAGS: &[FlagSpec] = &[
     flag("endpoints", ValueType::List, "gRPC endpoints").with_default("127.0.0.1:2379"),
     bool_flag(
         "hex",
-        "get, put, del and watch print keys and values in hexadecimal",
+        "etcdctl's commands print keys, values and IDs in hexadecimal",
     ),
     bool_flag("insecure-discovery", NO_EFFECT).with_default("true"),
     bool_flag(

@@ -1,7 +1,7 @@
 //! Finds the sub-command in a command line. Flags may stand before it, as they do for etcdctl and etcdutl.
 
 use crate::{
-    Command, EarlyExit, Environment, Error, ReadFile,
+    Command, EarlyExit, Environment, Error, ReadFile, admin,
     backup::{self, BACKUP},
     completion::{self, COMMAND_TREE, COMPLETION},
     flags::{self, Kind},
@@ -52,6 +52,10 @@ const COMMAND_NAMES: [&str; 24] = [
     VERSION,
 ];
 
+fn command_names() -> Vec<&'static str> {
+    COMMAND_NAMES.into_iter().chain(admin::names()).collect()
+}
+
 /// Passes the arguments to the parser of their sub-command, or to the server's.
 pub(crate) fn dispatch(
     mut args: Vec<String>,
@@ -84,7 +88,8 @@ pub(crate) fn dispatch(
             args.insert(0, "--version".to_owned());
             Ok(server::parse(args, env, read_file)?)
         }
-        _ => Ok(server::parse(args, env, read_file)?),
+        Some(name) => admin::parse(name, args, env),
+        None => Ok(server::parse(args, env, read_file)?),
     }
 }
 
@@ -96,8 +101,11 @@ pub(crate) fn dispatch(
 fn take_command_name(args: &mut Vec<String>) -> Result<Option<&'static str>, Error> {
     let mut wants_help = false;
     let mut command_name = None;
-    while let Some(index) = find_positional(args, &COMMAND_NAMES, any_command_takes_value) {
-        match COMMAND_NAMES.into_iter().find(|name| *name == args[index]) {
+    while let Some(index) = find_positional(args, &command_names(), any_command_takes_value) {
+        match command_names()
+            .into_iter()
+            .find(|name| *name == args[index])
+        {
             Some(HELP) => {
                 wants_help = true;
                 args.remove(index);
@@ -168,7 +176,7 @@ pub(crate) fn is_help_flag(arg: &str) -> bool {
 
 /// The index of the first argument that is neither a flag nor the value of one. A word after an unknown flag counts as
 /// its value unless it is one of `commands`, so that the error is about the flag.
-fn find_positional(
+pub(crate) fn find_positional(
     args: &[String],
     commands: &[&str],
     takes_value: impl Fn(&str) -> Option<bool>,
@@ -205,7 +213,7 @@ fn any_command_takes_value(arg: &str) -> Option<bool> {
 
 /// Whether `arg`, such as `--user` or `-w`, is followed by its value. `None` if neither `command` nor one of its
 /// sub-commands has this flag.
-fn takes_value(command: &clap::Command, arg: &str) -> Option<bool> {
+pub(crate) fn takes_value(command: &clap::Command, arg: &str) -> Option<bool> {
     let matches_arg = |flag: &&clap::Arg| match arg.strip_prefix("--") {
         Some(name) => flag.get_long() == Some(name),
         None => flag
@@ -231,7 +239,7 @@ fn check_for_typo(word: &str, is_first_argument: bool) -> Result<(), Error> {
         .map(|group| format!("cairn {} {word}", group.get_name()))
         .collect();
     if suggestions.is_empty() {
-        suggestions.extend(closest(word, COMMAND_NAMES).map(|name| format!("cairn {name}")));
+        suggestions.extend(closest(word, command_names()).map(|name| format!("cairn {name}")));
     }
     if suggestions.is_empty() && !is_first_argument {
         return Ok(());
@@ -285,7 +293,7 @@ mod tests {
 
     #[test]
     fn flag_value_is_not_a_command() {
-        for name in COMMAND_NAMES {
+        for name in command_names() {
             let parsed = parse(&format!("--name {name} -data-dir {name}"));
             assert!(matches!(parsed, Ok(Command::Run(_))), "{parsed:?}");
         }
@@ -295,6 +303,7 @@ mod tests {
     fn every_command_has_its_own_help() {
         let nested = [SNAPSHOT, BACKUP, MIGRATE, STANDBY]
             .into_iter()
+            .chain(admin::GROUPS.map(|group| group.name))
             .flat_map(|group| {
                 let commands = COMMAND_TREE
                     .find_subcommand(group)
@@ -302,7 +311,7 @@ mod tests {
                     .get_subcommands();
                 commands.map(move |command| format!("{group} {}", command.get_name()))
             });
-        let top_level = COMMAND_NAMES
+        let top_level = command_names()
             .into_iter()
             .filter(|name| ![HELP, VERSION].contains(name))
             .map(str::to_owned);

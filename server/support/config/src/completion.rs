@@ -6,7 +6,7 @@ use clap::{Arg, ArgAction, CommandFactory, Parser};
 use clap_complete::Shell;
 
 use crate::{
-    Command, EarlyExit, Effect, Flag, Kind,
+    Command, EarlyExit, Effect, Flag, Kind, admin,
     backup::BackupArgs,
     clap_parser,
     commands::VERSION,
@@ -17,7 +17,7 @@ use crate::{
     mcp::McpArgs,
     migrate::MigrateArgs,
     offline::{CHECK, EXPORT},
-    pflags::CommandSpec,
+    pflags::{CommandSpec, GroupSpec},
     snapshot,
     standby::StandbyArgs,
     tcp_gateway,
@@ -79,6 +79,8 @@ pub(crate) static COMMAND_TREE: LazyLock<clap::Command> = LazyLock::new(|| {
         ])
         .subcommands(keys::COMMANDS.map(CommandSpec::to_clap))
         .subcommands(inspect::commands())
+        .subcommands(admin::GROUPS.map(GroupSpec::to_clap))
+        .subcommands(admin::COMMANDS.map(CommandSpec::to_clap))
         .subcommands([
             group_with_start_command(tcp_gateway::COMMAND)
                 .about("Forward client connections to members"),

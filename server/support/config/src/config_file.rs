@@ -138,8 +138,11 @@ impl FileSettings<'_> {
         if text.is_empty() && (is_url_list || DEFAULT_IF_EMPTY.contains(&flag_name)) {
             return Ok(());
         }
-        if let Some(problem) = values::value_error(kind, &text) {
+        if let Some(problem) = values::value_error(kind, &values::without_unit(flag_name, &text)) {
             let hint = match kind {
+                _ if flag_name.ends_with("-bytes") => {
+                    ": give a whole number, or a size such as 2GiB"
+                }
                 Kind::Int | Kind::Uint | Kind::Uint32 => ": give a whole number, without a unit",
                 Kind::Bool => ": give true or false",
                 Kind::Duration => ": give a time as 5s or 1m30s, or nanoseconds",

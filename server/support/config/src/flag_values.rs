@@ -27,7 +27,7 @@ impl FlagValues<'_> {
 
     pub fn number<N: TryFrom<i128>>(&self, name: &str) -> Result<N, Error> {
         let text = self.text(name);
-        values::parse_integer::<i128>(&text)
+        values::parse_integer::<i128>(&values::without_unit(name, &text))
             .ok()
             .and_then(|number| N::try_from(number).ok())
             .ok_or_else(|| Error::Invalid(format!("--{name}[{text}] is out of range")))

@@ -3,11 +3,23 @@
 use crate::{Effect, Flag, flags};
 
 /// The usage and the summary of each command.
-const COMMANDS: [(&str, &str); 17] = [
+const COMMANDS: [(&str, &str); 20] = [
     ("[flags]", "Start a cairn server."),
     (
         "get|put|del|watch KEY [--help]",
         "Read, write, delete or watch keys, as etcdctl does.",
+    ),
+    (
+        "txn|lease|lock|elect [--help]",
+        "Run a transaction, or use leases, locks and elections, as etcdctl does.",
+    ),
+    (
+        "member|endpoint|alarm|compaction|defrag|move-leader [--help]",
+        "Check and maintain a cluster, as etcdctl does.",
+    ),
+    (
+        "user|role|auth [--help]",
+        "Manage users and their permissions, as etcdctl does.",
     ),
     (
         "ls|du|top [PREFIX] [--help]",

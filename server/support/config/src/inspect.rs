@@ -4,7 +4,11 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use clap::{ArgMatches, Args, CommandFactory, Parser, ValueEnum};
 
-use crate::{Client, Command, EarlyExit, Environment, clap_parser, client, pflags::parse_duration};
+use crate::{
+    Client, Command, EarlyExit, Environment, clap_parser, client,
+    commands::{find_positional, takes_value},
+    pflags::parse_duration,
+};
 
 pub(crate) const LS: &str = "ls";
 pub(crate) const DU: &str = "du";
@@ -64,7 +68,7 @@ pub struct SourceFlags {
     /// Read only this history of the archive, as 'cairn backup list' shows it
     #[arg(long, value_name = "ID")]
     pub history: Option<String>,
-    /// The directory for temporary files; a snapshot or an archive needs free space for the database
+    /// The directory for temporary files and the plans of undo; a snapshot or an archive needs free space for the database
     #[arg(long, value_name = "DIRECTORY")]
     pub scratch_dir: Option<PathBuf>,
 }
@@ -198,6 +202,15 @@ pub struct UndoFlags {
     /// The keys.
     #[command(flatten)]
     pub keys: KeyOrPrefix,
+    /// All keys of the store, instead of a key or a prefix
+    #[arg(long)]
+    pub all_keys: bool,
+    /// Carry out what is left of this saved plan, instead of making one
+    #[arg(long, value_name = "FILE")]
+    pub resume: Option<PathBuf>,
+    /// Take back the writes of this saved plan
+    #[arg(long, value_name = "FILE")]
+    pub revert: Option<PathBuf>,
     /// The point to return to; with --snapshot by default the end of the file
     #[arg(long, value_name = "POINT")]
     pub to: Option<String>,
@@ -212,13 +225,13 @@ pub struct UndoFlags {
         hide_possible_values = true
     )]
     pub leases: LeasedKeys,
-    /// Resume or revert an undo: change no key that was written after this revision
+    /// Change no key that was written after this revision
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     pub planned_at: Option<i64>,
-    /// Accept an archive or a snapshot of another cluster
+    /// Accept an archive, a snapshot or a saved plan of another cluster
     #[arg(long)]
     pub other_history: bool,
-    /// Show the plan, and change nothing
+    /// Show and save the plan, and change no key
     #[arg(long)]
     pub dry_run: bool,
     /// Do not ask before writing
@@ -347,6 +360,7 @@ pub(crate) fn parse(
     args: Vec<String>,
     env: &Environment,
 ) -> Result<Command, EarlyExit> {
+    let args = move_trailing_prefix_flag(name, args);
     match name {
         LS => clap_parser::parse(args, |args: LsArgs, matches| {
             args.reader.into_command(InspectTask::Ls, matches, env)
@@ -373,6 +387,28 @@ pub(crate) fn parse(
             to_command(InspectTask::Ui(args.flags), args.source, json, matches, env)
         }),
     }
+}
+
+/// Turns etcdctl's `KEY --prefix` into `--prefix=KEY`. Without a key before it, the flag takes the next argument.
+fn move_trailing_prefix_flag(name: &str, mut args: Vec<String>) -> Vec<String> {
+    let command = commands()
+        .into_iter()
+        .find(|command| command.get_name() == name)
+        .unwrap_or_default();
+    let Some(flag) = args.iter().position(|arg| arg == "--prefix") else {
+        return args;
+    };
+    let key = find_positional(&args[..flag], &[], |arg| takes_value(&command, arg));
+    if let Some(key) = key
+        && args.get(flag + 1).is_none_or(|next| next.starts_with('-'))
+    {
+        args.remove(flag);
+        // The argument of the other commands is a prefix anyway.
+        if [HISTORY, DIFF, UNDO].contains(&name) {
+            args[key].insert_str(0, "--prefix=");
+        }
+    }
+    args
 }
 
 /// Whether the value of `--write-out` means JSON.
@@ -460,10 +496,19 @@ impl InspectTask {
             }
             // A script passes an empty value when its variable is unset. That must not rewrite the whole store.
             Self::Undo(flags) if flags.keys.prefix.as_deref() == Some("") => Err(
-                "--prefix is empty. To return the whole store to an earlier point, use 'cairn backup restore'"
+                "--prefix is empty. To return the whole store to an earlier point, give --all-keys instead"
                     .to_owned(),
             ),
             Self::Undo(flags) => {
+                let has_keys = flags.keys.key.is_some() || flags.keys.prefix.is_some();
+                match (flags.all_keys, has_keys) {
+                    (true, true) => return Err("--all-keys takes no key and no --prefix".to_owned()),
+                    (true, false) => flags.keys.prefix = Some(String::new()),
+                    (false, _) => {}
+                }
+                if flags.resume.is_some() || flags.revert.is_some() {
+                    return Ok(());
+                }
                 flags.keys.check()?;
                 require_point("to", &flags.to)
             }
@@ -507,10 +552,25 @@ mod tests {
     }
 
     #[test]
+    fn prefix_flag_may_follow_its_key() {
+        for (line, same) in [
+            ("undo /a --prefix --to 5", "undo --prefix /a --to 5"),
+            (
+                "history --from 5 /a --prefix",
+                "history --prefix /a --from 5",
+            ),
+            ("du /a --prefix", "du /a"),
+        ] {
+            assert_eq!(parse(line).unwrap(), parse(same).unwrap(), "{line}");
+        }
+    }
+
+    #[test]
     fn invalid_flags_are_refused() {
         for (line, expected) in [
             ("undo --prefix= --to 5", "--prefix is empty"),
             ("undo --prefix /a", "--to is missing"),
+            ("undo /a --all-keys --to 5", "takes no key"),
             ("undo --to 5", "either a key or --prefix"),
             ("undo /a --prefix /b --to 5", "either a key or --prefix"),
             ("undo /a --to 5 --leases keep", "--leases"),

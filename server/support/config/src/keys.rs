@@ -98,8 +98,9 @@ pub struct WatchFlags {
     pub range_end_variable: String,
 }
 
-const FROM_KEY: FlagSpec = bool_flag("from-key", "all keys from this one on, in byte order");
-const PREFIX: FlagSpec = bool_flag("prefix", "all keys with this prefix");
+pub(crate) const FROM_KEY: FlagSpec =
+    bool_flag("from-key", "all keys from this one on, in byte order");
+pub(crate) const PREFIX: FlagSpec = bool_flag("prefix", "all keys with this prefix");
 const PREV_KV: FlagSpec = bool_flag("prev-kv", "also print each key as it was before");
 const WRITE_OUT: FlagSpec = text_flag(
     "write-out",

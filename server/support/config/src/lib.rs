@@ -10,6 +10,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod admin;
 mod audit;
 mod backup;
 mod clap_parser;
@@ -55,6 +56,7 @@ mod yaml;
 use std::{collections::BTreeMap, path::PathBuf};
 
 pub use address::Url;
+pub use admin::Admin;
 pub use audit::{Audit, AuditLog};
 pub use backup::{Backup, BackupRestore, BackupRun, BackupTask, RestoreOutput};
 pub use client::{Client, Credentials};
@@ -135,6 +137,8 @@ pub enum Command {
     Mcp(Box<Mcp>),
     /// Get, put, delete or watch keys.
     Keys(Box<KeyCommand>),
+    /// Manage members, alarms, users and leases, hold a lock, or run a transaction.
+    Admin(Box<Admin>),
     /// Look into a store, or undo changes in it.
     Inspect(Box<Inspect>),
     /// Show the resource usage of each client and key prefix, as running members report it.

@@ -151,7 +151,7 @@ pub(crate) fn removal_hint(name: &str) -> String {
 }
 
 fn check_value(flag: &Flag, value: &str) -> Result<(), Error> {
-    match values::value_error(flag.kind, value) {
+    match values::value_error(flag.kind, &values::without_unit(flag.name, value)) {
         None => Ok(()),
         Some(_) if flag.kind == Kind::Bool => Err(bool_error(flag.name, value)),
         Some(problem) => Err(Error::Usage(format!(
@@ -193,7 +193,9 @@ pub(crate) fn read_environment(
                  command-line flag (either unset environment variable or disable flag)"
             )));
         }
-        if let Some(problem) = values::value_error(flag.kind, value) {
+        if let Some(problem) =
+            values::value_error(flag.kind, &values::without_unit(flag.name, value))
+        {
             return Err(Error::Invalid(format!(
                 "invalid value {value:?} for {name}: {problem}"
             )));

@@ -853,7 +853,7 @@ fn invalid_file_values_are_refused() {
             "the value of \"quota-backend-bytes\", \"8.5\"",
         ),
         ("quota-backend-bytes: 1e19", "value out of range"),
-        ("quota-backend-bytes: 8Gi", "\"8Gi\""),
+        ("quota-backend-bytes: 8Gx", "\"8Gx\""),
         ("pre-vote: maybe", "\"maybe\""),
         ("name: {a: b}", "the value of \"name\": a section"),
         (

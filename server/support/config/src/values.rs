@@ -1,8 +1,9 @@
 //! Flag values in Go's syntax.
 
-use std::{num::IntErrorKind, path::PathBuf, time::Duration};
+use std::{num::IntErrorKind, path::PathBuf};
 
 use address::Url;
+pub use units::parse_duration;
 
 use crate::{flags::Kind, gates};
 
@@ -78,34 +79,13 @@ fn number_error<N: TryFrom<i128>>(text: &str) -> Option<String> {
     Some(problem.to_owned())
 }
 
-/// Reads a duration as Go does: numbers with units, as `1h30m` or `1.5s`, or `0`.
-pub fn parse_duration(text: &str) -> Option<Duration> {
-    if text == "0" {
-        return Some(Duration::ZERO);
-    }
-    let mut rest = text.strip_prefix('+').unwrap_or(text);
-    let mut nanos = 0.0;
-    while !rest.is_empty() {
-        let number_len = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let (number, tail) = rest.split_at(number_len);
-        let unit_len = tail.find(|c: char| c.is_ascii_digit() || c == '.');
-        let (unit, tail) = tail.split_at(unit_len.unwrap_or(tail.len()));
-        let nanos_per_unit = match unit {
-            "ns" => 1.0,
-            // The micro sign and the Greek letter mu look alike, and Go accepts both.
-            "us" | "µs" | "μs" => 1e3,
-            "ms" => 1e6,
-            "s" => 1e9,
-            "m" => 60e9,
-            "h" => 3600e9,
-            _ => return None,
-        };
-        nanos += number.parse::<f64>().ok()? * nanos_per_unit;
-        rest = tail;
-    }
-    // Go holds a duration as nanoseconds in an i64.
-    let fits = !text.is_empty() && nanos <= i64::MAX as f64;
-    fits.then(|| Duration::from_nanos(nanos as u64))
+/// The value of a flag, with a size such as `512MiB` turned into a number if the flag counts bytes.
+pub(crate) fn without_unit(flag: &str, value: &str) -> String {
+    // Digits alone are read by Go's rules, so 010 is 8.
+    let has_unit = flag.ends_with("-bytes") && value.contains(char::is_alphabetic);
+    units::parse_size(value)
+        .filter(|_| has_unit)
+        .map_or_else(|| value.to_owned(), |bytes| bytes.to_string())
 }
 
 /// Parses comma-separated URLs: http or https with only a host and a port, or unix sockets.
@@ -186,6 +166,8 @@ pub(crate) fn value_error(kind: Kind, value: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
@@ -232,6 +214,28 @@ mod tests {
         for bad in ["", "5", "5x", "-1s", "s", "1s5", "99999999h"] {
             assert_millis(bad, None);
         }
+    }
+
+    #[test]
+    fn sizes_have_units_in_flags_variables_and_files() {
+        let parse = |flag: &str, variable: Option<&str>| {
+            let env =
+                variable.map(|value| ("ETCD_QUOTA_BACKEND_BYTES".to_owned(), value.to_owned()));
+            match crate::parse([flag.to_owned()].into_iter(), env.into_iter(), |_| {
+                Ok("quota-backend-bytes: 1Gi".into())
+            }) {
+                Ok(crate::Command::Run(config)) => config.quota_bytes,
+                other => panic!("{other:?}"),
+            }
+        };
+        assert_eq!(
+            [
+                parse("--quota-backend-bytes=1024MiB", None),
+                parse("--name=a", Some("1.073741824e+09")),
+                parse("--config-file=f", None)
+            ],
+            [1 << 30; 3]
+        );
     }
 
     #[test]

@@ -28,7 +28,7 @@ use std::{
 use anyhow::Context as _;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use client::{Failover, Login};
+use client::{Failover, Login, Members};
 use config::{Inspect, InspectTask, KeyOrPrefix, SourceFlags};
 use inspect::{Cluster, Point, Source, Span, State, text::escape};
 use jiff::Timestamp;
@@ -43,6 +43,8 @@ use tokio::time::timeout;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Outside of a terminal, only one of this many reports is printed.
 const REPORTS_PER_LINE: u32 = 5;
+/// One call waits at most this long for a rate limit.
+const MAX_LIMIT_WAIT: Duration = Duration::from_secs(900);
 /// Moves to the start of the line, and erases it.
 const ERASE_LINE: &str = "\r\x1b[K";
 
@@ -99,10 +101,16 @@ async fn interruptible<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyh
 }
 
 fn connect(command: &Inspect) -> anyhow::Result<Cluster> {
+    connect_with(&command.client)
+}
+
+pub(crate) fn connect_with(client: &config::Client) -> anyhow::Result<Cluster> {
     Ok(Cluster {
-        members: Arc::new(Failover::from_settings(&command.client)?),
-        login: Login::from_settings(&command.client)?.map(Arc::new),
+        members: Arc::new(Failover::from_settings(client)?),
+        login: Login::from_settings(client)?.map(Arc::new),
         on_behalf_of: None,
+        max_limit_wait: MAX_LIMIT_WAIT,
+        pages: Some(Members::new(client)?),
     })
 }
 
@@ -210,26 +218,32 @@ fn source_flags(source: &SourceFlags) -> String {
         .collect()
 }
 
-/// The command that returns a span to a revision. `flags` is empty, or begins with a space.
-fn undo_command(command: &Inspect, span: &Span, revision: i64, flags: &str) -> String {
+/// The flag `--endpoints` after a space, if this command has it.
+fn endpoints_flag(command: &Inspect) -> String {
     // Without them, the command could reach another cluster. Credentials are not printed.
     let has_endpoints =
         env::args_os().any(|argument| argument.as_bytes().starts_with(b"--endpoints"));
     let endpoints = shell_word(command.client.endpoints.join(",").as_bytes());
-    let endpoints = if has_endpoints {
+    if has_endpoints {
         format!(" --endpoints {endpoints}")
     } else {
         String::new()
-    };
+    }
+}
+
+/// The command that returns a span to a revision. `flags` is empty, or begins with a space.
+fn undo_command(command: &Inspect, span: &Span, revision: i64, flags: &str) -> String {
+    let start = format!(
+        "cairn undo --to {revision}{flags}{}",
+        endpoints_flag(command)
+    );
     let introduction = match span {
+        Span::Prefix(prefix) if prefix.is_empty() => return format!("{start} --all-keys"),
         Span::Prefix(_) => "--prefix ",
         Span::Key(key) if key.starts_with(b"-") => "-- ",
         Span::Key(_) => "",
     };
-    format!(
-        "cairn undo --to {revision}{flags}{endpoints} {introduction}{}",
-        shell_word(span.name())
-    )
+    format!("{start} {introduction}{}", shell_word(span.name()))
 }
 
 /// A key or a prefix in JSON output.

@@ -1,7 +1,7 @@
 //! `cairn get`, `put`, `del` and `watch`, with the arguments, output and exit codes of etcdctl.
 
-mod output;
-mod requests;
+pub(crate) mod output;
+pub(crate) mod requests;
 mod watch;
 
 use std::{ffi::OsString, os::unix::ffi::OsStringExt, process::ExitCode, time::Duration};
@@ -42,7 +42,7 @@ pub fn start(command: &KeyCommand) -> ExitCode {
 
 /// Returns the parsed arguments as the raw bytes of the command line. The parser replaces invalid UTF-8, but keys and
 /// values may have any bytes.
-fn raw_command_line_arguments(parsed_arguments: &[String]) -> Vec<OsString> {
+pub(crate) fn raw_command_line_arguments(parsed_arguments: &[String]) -> Vec<OsString> {
     let mut raw_arguments = std::env::args_os().skip(1);
     parsed_arguments
         .iter()
@@ -105,7 +105,7 @@ async fn read_stream(
 }
 
 /// Appended to the error of a write that got no response.
-const UNANSWERED_WRITE_HINT: &str = ". The write may be applied all the same";
+pub(crate) const UNANSWERED_WRITE_HINT: &str = ". The write may be applied all the same";
 
 async fn put(
     client: &Client,
@@ -159,7 +159,24 @@ async fn send<R: Clone, T>(
     unanswered_hint: &str,
     call: impl AsyncFn(KvClient<Channel>, Request<R>) -> Result<T, Status>,
 ) -> Result<T, CommandError> {
-    let members = connect(client)?;
+    let call_kv = async |channel, request| {
+        call(
+            KvClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES),
+            request,
+        )
+        .await
+    };
+    send_to_any(&connect(client)?, client, request, unanswered_hint, call_kv).await
+}
+
+/// Like [`send`], for any service.
+pub(crate) async fn send_to_any<R: Clone, T>(
+    members: &Members,
+    client: &Client,
+    request: &R,
+    unanswered_hint: &str,
+    call: impl AsyncFn(Channel, Request<R>) -> Result<T, Status>,
+) -> Result<T, CommandError> {
     let member = members.reach(client.command_timeout).await.map_err(|why| {
         // With a password, etcdctl fails at its login and exits with `BAD_CONNECTION`, so Cairn does too.
         let code = match client.credentials {
@@ -168,10 +185,7 @@ async fn send<R: Clone, T>(
         };
         CommandError { code, why }
     })?;
-    let response = members.send(member, request, async |channel, request| {
-        let kv = KvClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
-        call(kv, request).await
-    });
+    let response = members.send(member, request, |channel, request| call(channel, request));
 
     response.await.map_err(|status| {
         if is_unanswered(&status) {
@@ -182,7 +196,7 @@ async fn send<R: Clone, T>(
     })
 }
 
-fn connect(client: &Client) -> Result<Members, CommandError> {
+pub(crate) fn connect(client: &Client) -> Result<Members, CommandError> {
     Members::new(client).map_err(|why| CommandError {
         code: BAD_ARGUMENTS,
         why,

@@ -6,6 +6,7 @@
 //!
 //! Each command's module has its entry point in the function `start`.
 
+pub mod admin;
 pub mod check;
 pub mod export;
 pub mod grpc_proxy;

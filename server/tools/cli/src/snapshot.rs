@@ -3,7 +3,7 @@
 
 mod restore;
 mod save;
-mod status;
+pub(crate) mod status;
 
 use std::{path::Path, process::ExitCode};
 

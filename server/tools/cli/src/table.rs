@@ -51,3 +51,40 @@ pub(crate) fn format_aligned<const N: usize>(
     };
     rows.iter().map(to_line).collect()
 }
+
+/// A table with borders, as etcd's tools print it.
+pub(crate) fn format_boxed(headings: &[&str], rows: &[Vec<String>]) -> String {
+    let width_of = |(column, heading): (usize, &&str)| {
+        rows.iter()
+            .map(|row| row[column].chars().count())
+            .fold(heading.len(), usize::max)
+    };
+    let widths: Vec<usize> = headings.iter().enumerate().map(width_of).collect();
+    let border = |left: &str, between: &str, right: &str| {
+        // Each cell is padded with one space on either side.
+        let segments: Vec<String> = widths.iter().map(|width| "─".repeat(width + 2)).collect();
+        format!("{left}{}{right}\n", segments.join(between))
+    };
+    let line = |cells: Vec<String>| format!("│ {} │\n", cells.join(" │ "));
+
+    let mut text = border("┌", "┬", "┐");
+    text += &line(
+        headings
+            .iter()
+            .zip(&widths)
+            .map(|(name, width)| format!("{name:^width$}"))
+            .collect(),
+    );
+    if !rows.is_empty() {
+        text += &border("├", "┼", "┤");
+    }
+    for row in rows {
+        text += &line(
+            row.iter()
+                .zip(&widths)
+                .map(|(cell, width)| " ".repeat(width - cell.chars().count()) + cell)
+                .collect(),
+        );
+    }
+    text + &border("└", "┴", "┘")
+}

@@ -9,6 +9,8 @@ root.dataset.theme = localStorage.getItem("theme") ?? "";
 /** @type {EventSource[]} */
 let sources = [];
 let isPaused = false;
+/** @type {Map<HTMLElement, string>} The updates that wait for the end of a selection. */
+const postponed = new Map();
 
 /** @param {string} text */
 function showConnection(text) {
@@ -24,7 +26,11 @@ function showConnection(text) {
  */
 function update(part, html) {
   const selection = getSelection();
-  if (selection && !selection.isCollapsed && selection.containsNode(part, true)) return;
+  if (selection && !selection.isCollapsed && selection.containsNode(part, true)) {
+    postponed.set(part, html);
+    return;
+  }
+  postponed.delete(part);
   const focused = part.contains(document.activeElement) ? document.activeElement?.getAttribute("href") : null;
   part.innerHTML = html;
   if (focused) [...part.querySelectorAll("a")].find((link) => link.getAttribute("href") === focused)?.focus();
@@ -82,6 +88,7 @@ addEventListener("DOMContentLoaded", () => {
     connect();
   });
   document.addEventListener("visibilitychange", connect);
+  document.addEventListener("selectionchange", () => postponed.forEach((html, part) => update(part, html)));
   document.addEventListener("keydown", handleKey);
   connect();
 });

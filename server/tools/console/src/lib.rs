@@ -45,14 +45,16 @@ const MAX_FORM_BYTES: usize = 8 << 20;
 pub struct Options {
     /// The cluster, with the user's own login.
     pub cluster: Cluster,
+    /// The name of that user, if it logs in with a password.
+    pub user: Option<String>,
     /// The same cluster, for calls to each member.
     pub members: Members,
     /// The cluster's archive, which knows times and users.
     pub archive: Option<Arc<dyn Archive>>,
     /// Whether pages may edit keys and undo changes.
     pub allows_writes: bool,
-    /// The folder for temporary files.
-    pub scratch_dir: PathBuf,
+    /// The folder for the plans of undo.
+    pub plan_folder: PathBuf,
 }
 
 /// A console.
@@ -60,10 +62,13 @@ pub struct Console(Arc<App>);
 
 /// What all requests share.
 struct App {
+    /// A random number, which the forms of this console carry.
+    id: i64,
     options: Options,
     access: Access,
     monitor: Monitor,
     scans: space::Scans,
+    plans: undo::Plans,
     /// Only one request at a time replays the archive, because each needs disk space for the whole database.
     replay_permit: Semaphore,
 }
@@ -80,9 +85,11 @@ impl Console {
     pub fn new(options: Options) -> Self {
         Self(Arc::new(App {
             monitor: Monitor::start(options.cluster.clone(), options.members.clone()),
+            id: rand::random(),
             options,
             access: Access::new(),
             scans: space::Scans::default(),
+            plans: undo::Plans::default(),
             replay_permit: Semaphore::new(1),
         }))
     }

@@ -1,18 +1,16 @@
 //! Samples the cluster while the console runs, for the overview and its plots.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use client::{Member, Members, describe_status};
 use futures::future::join_all;
-use inspect::{CallError, Cluster, Store};
+use inspect::{CallError, Cluster, Metrics, Store};
 use proto::cairnpb::{SiteRole, SiteStatus};
-use proto::etcdserverpb::{
-    self as pb, MemberListRequest, RangeRequest, StatusResponse, cluster_client::ClusterClient,
-};
+use proto::etcdserverpb::{self as pb, RangeRequest, StatusResponse};
 use tokio::{sync::watch, time::sleep};
 use tonic::Code;
 
@@ -27,6 +25,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Picture {
     /// The cluster's member list.
     pub members: Vec<pb::Member>,
+    /// The health of each of them, by its ID.
+    pub health: BTreeMap<u64, Health>,
     pub endpoints: Vec<Endpoint>,
     /// The roles of the endpoints that belong to one of two sites.
     pub sites: Vec<(String, SiteStatus)>,
@@ -36,11 +36,24 @@ pub(crate) struct Picture {
     pub points: VecDeque<Point>,
 }
 
+/// What is known of a member.
+#[derive(PartialEq)]
+pub(crate) enum Health {
+    Well,
+    /// It runs, and reports this reason.
+    Unhealthy(String),
+    /// It does not answer from here, but a member that does is connected to it.
+    Connected,
+    Down,
+    Unknown,
+}
+
 /// What one endpoint has answered.
 pub(crate) struct Endpoint {
     pub url: String,
     pub status: Result<StatusResponse, String>,
     counters: Option<Counters>,
+    metrics: Option<Metrics>,
 }
 
 /// The values of the plots at one time; `None` where they could not be measured.
@@ -67,6 +80,10 @@ pub(crate) struct Monitor(watch::Receiver<Option<Arc<Picture>>>);
 impl Monitor {
     pub fn start(cluster: Cluster, members: Members) -> Self {
         let (sender, receiver) = watch::channel(None);
+        let cluster = Cluster {
+            max_limit_wait: CALL_TIMEOUT,
+            ..cluster
+        };
         let members = members.with_call_timeout(CALL_TIMEOUT);
         tokio::spawn(async move {
             let mut picture = Arc::default();
@@ -128,20 +145,25 @@ impl Endpoint {
 async fn sample(cluster: &Cluster, members: &Members, previous: &Picture) -> Picture {
     let current = members.current().await;
     let endpoints = join_all(current.iter().map(|member| ask_endpoint(members, member)));
-    let list = cluster.call(MemberListRequest::default(), |channel, request| async {
-        ClusterClient::new(channel).member_list(request).await
-    });
+    let list = cluster.list_members();
     let (endpoints, list, read, sites) =
         tokio::join!(endpoints, list, time_read(cluster), members.site_statuses());
     let sites = sites
         .statuses
         .into_iter()
         .map(|(member, status)| (member.endpoint, status));
+    let list = list.unwrap_or_else(|_| previous.members.clone());
+    let health = join_all(
+        list.iter()
+            .map(|member| find_health(members, &endpoints, member)),
+    )
+    .await;
     let mut picture = Picture {
+        health: list.iter().map(|member| member.id).zip(health).collect(),
         sites: sites
             .filter(|(_, status)| !status.site.is_empty() || status.role() != SiteRole::Primary)
             .collect(),
-        members: list.map_or_else(|_| previous.members.clone(), |list| list.members),
+        members: list,
         endpoints,
         read_problem: read.as_ref().err().map(ToString::to_string),
         points: previous.points.clone(),
@@ -186,15 +208,12 @@ async fn sample(cluster: &Cluster, members: &Members, previous: &Picture) -> Pic
 }
 
 async fn ask_endpoint(members: &Members, member: &Member) -> Endpoint {
-    let (status, metrics) = tokio::join!(
-        members.status(member),
-        members.page(member, "/metrics", None)
-    );
-    let metrics = metrics.ok().filter(|page| page.status.is_success());
+    let (status, metrics) = tokio::join!(members.status(member), Metrics::fetch(members, member));
     Endpoint {
         url: member.endpoint.clone(),
         status: status.map_err(|error| describe_status(member, &error)),
-        counters: metrics.map(|page| parse_counters(&String::from_utf8_lossy(&page.body))),
+        counters: metrics.as_ref().map(read_counters),
+        metrics,
     }
 }
 
@@ -215,19 +234,53 @@ async fn time_read(cluster: &Cluster) -> anyhow::Result<Duration> {
     }
 }
 
-fn parse_counters(metrics: &str) -> Counters {
-    let mut counters = Counters::default();
-    for (series, value) in metrics.lines().filter_map(|line| line.rsplit_once(' ')) {
-        let sum = match series.split('{').next().unwrap_or_default() {
-            "grpc_server_started_total" if series.contains("\"etcdserverpb.KV\"") => {
-                &mut counters.kv_requests
-            }
-            "etcd_disk_wal_fsync_duration_seconds_count" => &mut counters.syncs,
-            "etcd_disk_wal_fsync_duration_seconds_sum" => &mut counters.sync_seconds,
-            "etcd_server_quota_backend_bytes" => &mut counters.quota_bytes,
-            _ => continue,
-        };
-        *sum += value.parse().unwrap_or(0.0);
+fn read_counters(metrics: &Metrics) -> Counters {
+    let sum = |name, label| metrics.sum(name, label).unwrap_or(0.0);
+    Counters {
+        kv_requests: sum("grpc_server_started_total", "\"etcdserverpb.KV\""),
+        syncs: sum("etcd_disk_wal_fsync_duration_seconds_count", ""),
+        sync_seconds: sum("etcd_disk_wal_fsync_duration_seconds_sum", ""),
+        quota_bytes: sum("etcd_server_quota_backend_bytes", ""),
     }
-    counters
+}
+
+/// A member outside of the endpoints is asked only for its metrics, so it gets no password.
+async fn find_health(members: &Members, endpoints: &[Endpoint], member: &pb::Member) -> Health {
+    let judge = |reason: Option<&str>, has_leader: bool| {
+        reason
+            .or((!has_leader).then_some("NoLeader"))
+            .map_or(Health::Well, |reason| Health::Unhealthy(reason.to_owned()))
+    };
+    let mut statuses = endpoints.iter().flat_map(|endpoint| &endpoint.status);
+    if let Some(status) =
+        statuses.find(|status| status.header.unwrap_or_default().member_id == member.id)
+    {
+        return judge(
+            status
+                .errors
+                .iter()
+                .find_map(|error| contract::health::reason(error)),
+            status.leader != 0,
+        );
+    }
+    if let Some(metrics) = Metrics::fetch_listed(members, member).await {
+        let raised = metrics
+            .series("cairn_member_unhealthy")
+            .find(|(_, value)| *value > 0.0);
+        return judge(
+            raised.and_then(|(labels, _)| labels.split('"').nth(1)),
+            metrics.sum("etcd_server_has_leader", "") == Some(1.0),
+        );
+    }
+
+    let remote = format!("Remote=\"{:x}\"", member.id);
+    let witnesses = endpoints.iter().flat_map(|endpoint| &endpoint.metrics);
+    match witnesses
+        .map(|metrics| metrics.sum("etcd_network_active_peers", &remote) == Some(1.0))
+        .max()
+    {
+        Some(true) => Health::Connected,
+        Some(false) => Health::Down,
+        None => Health::Unknown,
+    }
 }

@@ -120,6 +120,7 @@ pub(crate) fn prefix_form(section: Section) -> Markup {
     let path = match section {
         Section::Keys => "/keys",
         Section::Space => "/space",
+        Section::Locks => "/locks",
         _ => return Markup::default(),
     };
     html! {

@@ -1,35 +1,45 @@
 //! A running Cairn or etcd as a [`Store`]. The history comes from a watch that starts in the past.
 
-use std::{ops::RangeInclusive, sync::Arc, time::Duration};
+use std::{
+    ops::RangeInclusive,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use anyhow::{Result, bail};
-use client::{Failover, Login, MAX_MESSAGE_BYTES};
+use bytes::Bytes;
+use client::{Failover, Login, MAX_MESSAGE_BYTES, Members};
 use futures::{
     StreamExt, TryStreamExt,
+    future::{join, join_all},
     stream::{self, BoxStream},
 };
 use proto::{
     cairnpb::{
-        SiteStatus, SiteStatusRequest, UsageRequest, site_client::SiteClient,
+        SiteStatus, SiteStatusRequest, UsageRequest, UsageResponse, site_client::SiteClient,
         usage_client::UsageClient,
     },
     etcdserverpb::{
-        LeaseTimeToLiveRequest, RangeRequest, RangeResponse, StatusRequest, TxnRequest,
-        TxnResponse, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-        kv_client::KvClient, lease_client::LeaseClient, maintenance_client::MaintenanceClient,
+        LeaseTimeToLiveRequest, MemberListRequest, RangeRequest, RangeResponse, StatusRequest,
+        StatusResponse, TxnRequest, TxnResponse, WatchCreateRequest, WatchProgressRequest,
+        WatchRequest, WatchResponse, cluster_client::ClusterClient, kv_client::KvClient,
+        lease_client::LeaseClient, maintenance_client::MaintenanceClient,
         watch_client::WatchClient, watch_request::RequestUnion,
     },
     mvccpb::Event,
 };
 use semver::Version;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::{
     Code, Request, Response, Status, Streaming, async_trait, metadata::MetadataValue,
     transport::Channel,
 };
 
 use crate::{
-    Compacted, Identity, Span, Store, Writable,
+    Compacted, Identity, Metrics, Span, Store, Unanswered, Writable,
     store::{MAX_PAGE_BYTES, PageTooLarge},
 };
 
@@ -40,6 +50,10 @@ const WATCH_TIMEOUT: Duration = Duration::from_secs(120);
 /// For each thousand revisions that etcd sends to a watcher in the past, it reads all later revisions again, and its
 /// writes wait meanwhile.
 const MAX_MEASURED_REVISIONS_OF_ETCD: i64 = 50_000;
+/// The shortest wait after a refusal by a rate limit. etcd and a cancelled watch name none.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// A member that needs longer for its metrics is left out.
+const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A cluster, and the user that calls it. Clones share the connections.
 #[derive(Clone)]
@@ -50,6 +64,10 @@ pub struct Cluster {
     pub login: Option<Arc<Login>>,
     /// The caller that Cairn's audit stream names beside the user.
     pub on_behalf_of: Option<String>,
+    /// For how long a call waits while a rate limit refuses it.
+    pub max_limit_wait: Duration,
+    /// The same members, for their metrics.
+    pub pages: Option<Members>,
 }
 
 /// The cluster refused a call, or no member answered it.
@@ -68,6 +86,30 @@ fn advice(status: &Status) -> &'static str {
         }
         _ => "",
     }
+}
+
+/// Turns a refusal for lack of permission into `None`.
+///
+/// # Errors
+/// Any other error of `result`.
+pub fn if_permitted<T>(result: Result<T>) -> Result<Option<T>> {
+    let is_denied = |CallError(status): &CallError| {
+        status.code() == Code::PermissionDenied && retry_delay(status).is_none()
+    };
+    match result {
+        Err(error) if error.downcast_ref().is_some_and(is_denied) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// How long to wait, if a rate limit has refused a call.
+fn retry_delay(status: &Status) -> Option<Duration> {
+    let pushback = status.metadata().get("grpc-retry-pushback-ms");
+    let millis = pushback.and_then(|value| value.to_str().ok()?.parse().ok());
+    status
+        .message()
+        .contains("too many requests")
+        .then(|| MIN_RETRY_DELAY.max(Duration::from_millis(millis.unwrap_or(0))))
 }
 
 /// Whether a member has refused a call because its site is not the primary.
@@ -93,24 +135,64 @@ impl Cluster {
             }
             rpc(channel, request)
         };
-        let reply = self
-            .members
-            .send(self.login.as_deref(), request, rpc_with_caller);
-        match reply.await {
-            Ok(reply) => Ok(reply.response.into_inner()),
-            Err(status) if status.message().ends_with("has been compacted") => {
-                Err(Compacted.into())
+        let began = Instant::now();
+        loop {
+            let reply = self
+                .members
+                .send(self.login.as_deref(), request.clone(), &rpc_with_caller);
+            let status = match reply.await {
+                Ok(reply) => return Ok(reply.response.into_inner()),
+                Err(status) => status,
+            };
+            match retry_delay(&status) {
+                Some(delay) if began.elapsed() + delay <= self.max_limit_wait => sleep(delay).await,
+                _ if status.message().ends_with("has been compacted") => {
+                    return Err(Compacted.into());
+                }
+                _ => return Err(CallError(status).into()),
             }
-            Err(status) => Err(CallError(status).into()),
         }
     }
 
-    /// The events of `span` from now on, without the versions that they replace. The stream ends with an error.
+    async fn status(&self) -> Result<StatusResponse> {
+        self.call(StatusRequest {}, |channel, request| async {
+            MaintenanceClient::new(channel).status(request).await
+        })
+        .await
+    }
+
+    async fn usage(&self) -> Result<UsageResponse> {
+        self.call(UsageRequest {}, |channel, request| async {
+            UsageClient::new(channel).list(request).await
+        })
+        .await
+    }
+
+    /// The cluster's members, as the one that answers knows them.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn list_members(&self) -> Result<Vec<proto::etcdserverpb::Member>> {
+        let list = self.call(MemberListRequest::default(), |channel, request| async {
+            ClusterClient::new(channel).member_list(request).await
+        });
+        Ok(list.await?.members)
+    }
+
+    /// The events of `span` after a revision or else from now on, without the versions that they replace. The stream ends with an error.
     ///
     /// # Errors
     /// No member answers.
-    pub async fn follow(&self, span: &Span) -> Result<BoxStream<'static, Result<Vec<Event>>>> {
-        let responses = self.watch(watch_request(span), None).await?;
+    pub async fn follow(
+        &self,
+        span: &Span,
+        after: Option<i64>,
+    ) -> Result<BoxStream<'static, Result<Vec<Event>>>> {
+        let create = WatchCreateRequest {
+            start_revision: after.map_or(0, |revision| revision.saturating_add(1)),
+            ..watch_request(span)
+        };
+        let responses = self.watch(create, None).await?;
         let batches = stream::try_unfold(responses, async |mut responses| {
             let response = check_watch(responses.message().await)?;
             Ok(Some((response.events, responses)))
@@ -150,10 +232,10 @@ impl Cluster {
 
     /// Whether the members answer a progress request only after they have sent all earlier events.
     async fn has_reliable_progress(&self) -> bool {
-        let status = self.call(StatusRequest {}, |channel, request| async {
-            MaintenanceClient::new(channel).status(request).await
-        });
-        let version = status.await.map(|status| Version::parse(&status.version));
+        let version = self
+            .status()
+            .await
+            .map(|status| Version::parse(&status.version));
         let Ok(Ok(version)) = version else {
             // Only newer versions restrict the status.
             return true;
@@ -263,10 +345,7 @@ impl Store for Cluster {
 
     async fn max_measured_revisions(&self) -> i64 {
         // Cairn answers this call or refuses it. etcd does not know it.
-        let usage = self.call(UsageRequest {}, |channel, request| async {
-            UsageClient::new(channel).list(request).await
-        });
-        match usage.await.map_err(anyhow::Error::downcast) {
+        match self.usage().await.map_err(anyhow::Error::downcast) {
             Err(Ok(CallError(status))) if status.code() == Code::Unimplemented => {
                 MAX_MEASURED_REVISIONS_OF_ETCD
             }
@@ -278,11 +357,90 @@ impl Store for Cluster {
 #[async_trait]
 impl Writable for Cluster {
     async fn txn(&self, request: TxnRequest) -> Result<TxnResponse> {
-        self.call(request, |channel, request| async {
+        let may_be_applied = AtomicBool::new(false);
+        let response = self.call(request, |channel, request| async {
+            if may_be_applied.swap(true, Relaxed) {
+                return Ok(Response::new(None));
+            }
             let mut client = KvClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
-            client.txn(request).await
-        })
-        .await
+            let response = client.txn(request).await;
+            if let Err(status) = &response
+                && (proto::errors::needs_login(status.message())
+                    || retry_delay(status).is_some()
+                    || is_not_primary(status))
+            {
+                may_be_applied.store(false, Relaxed);
+            }
+            Ok(response?.map(Some))
+        });
+        match response.await {
+            Err(error)
+                if may_be_applied.load(Relaxed)
+                    && error
+                        .downcast_ref()
+                        .is_some_and(|CallError(status)| status.code() == Code::Unavailable) =>
+            {
+                Err(error.context(Unanswered))
+            }
+            response => Ok(response?.ok_or(Unanswered)?),
+        }
+    }
+
+    async fn free_bytes(&self) -> Option<u64> {
+        // The status has the quota only from etcd 3.6 on, and only of one member. Any member can raise the alarm.
+        let mut sizes = Vec::from_iter(
+            self.status()
+                .await
+                .map(|status| (status.db_size_quota, status.db_size)),
+        );
+        if let Some(members) = &self.pages {
+            let members = members.with_call_timeout(METRICS_TIMEOUT);
+            let list = self.list_members().await.unwrap_or_default();
+            let (configured, listed) = join(
+                join_all(
+                    members
+                        .configured()
+                        .iter()
+                        .map(|member| Metrics::fetch(&members, member)),
+                ),
+                join_all(
+                    list.iter()
+                        .map(|member| Metrics::fetch_listed(&members, member)),
+                ),
+            )
+            .await;
+            sizes.extend(
+                configured
+                    .iter()
+                    .chain(&listed)
+                    .flatten()
+                    .filter_map(|metrics| {
+                        let gauge = |name| Some(metrics.sum(name, "")? as i64);
+                        gauge("etcd_server_quota_backend_bytes")
+                            .zip(gauge("etcd_mvcc_db_total_size_in_bytes"))
+                    }),
+            );
+        }
+        let free = |(quota, size): (i64, i64)| match quota {
+            0 => None,
+            ..0 => Some(u64::MAX),
+            _ => Some(quota.saturating_sub(size).max(0).unsigned_abs()),
+        };
+        sizes.into_iter().filter_map(free).min()
+    }
+
+    async fn free_bytes_by_prefix(&self) -> Vec<(Bytes, u64)> {
+        let accounts = self.usage().await.unwrap_or_default().accounts.into_iter();
+        let limited = accounts
+            .filter(|account| account.kind == "prefix")
+            .filter_map(|account| {
+                let limit = *account.limits.get("storedBytes")? as u64;
+                Some((
+                    account.name.into(),
+                    limit.saturating_sub(account.stored_bytes?),
+                ))
+            });
+        limited.collect()
     }
 
     async fn time_to_live(&self, lease: i64) -> Result<Option<i64>> {
@@ -322,6 +480,7 @@ impl Writable for Cluster {
         let own = status.histories.into_iter().flat_map(|history| history.ids);
         Ok(Identity {
             cluster_id: header.cluster_id,
+            revision: header.revision,
             lineage: replaced.chain(own).collect(),
         })
     }

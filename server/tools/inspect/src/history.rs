@@ -169,6 +169,8 @@ pub struct Newest {
     pub changes: VecDeque<Change>,
     /// The number of older changes that were dropped.
     pub omitted: u64,
+    /// The revision of the newest of them.
+    pub omitted_revision: Option<i64>,
     limit: usize,
     bytes: usize,
 }
@@ -179,6 +181,7 @@ impl Newest {
         Self {
             changes: VecDeque::new(),
             omitted: 0,
+            omitted_revision: None,
             limit,
             bytes: 0,
         }
@@ -201,6 +204,7 @@ impl Newest {
         {
             self.bytes -= oldest.bytes();
             self.omitted += 1;
+            self.omitted_revision = Some(oldest.revision);
         }
     }
 }

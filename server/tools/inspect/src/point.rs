@@ -3,7 +3,7 @@
 use std::fmt;
 
 use anyhow::{Result, bail};
-use jiff::{Span, SpanRelativeTo, Timestamp};
+use jiff::Timestamp;
 
 /// A point in a store's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -12,12 +12,14 @@ pub enum Point {
     Newest,
     /// The state after this revision.
     Revision(i64),
+    /// The state after this entry of the log.
+    Index(u64),
     /// The state at this time.
     Time(Timestamp),
 }
 
 impl Point {
-    /// Parses `4711`, `revision=4711`, `2026-12-24T18:00:00Z`, `90m` (before `now`) or `newest`.
+    /// Parses `4711`, `revision=4711`, `index=12`, `2026-12-24T18:00:00Z`, `90m` (before `now`) or `newest`.
     ///
     /// # Errors
     /// The text is none of these.
@@ -27,7 +29,10 @@ impl Point {
         if let Ok(revision @ 1..) = number.parse() {
             return Ok(Self::Revision(revision));
         }
-        if let Some(time) = text.parse().ok().or_else(|| time_ago(text, now)) {
+        if let Some(Ok(index)) = text.strip_prefix("index=").map(str::parse) {
+            return Ok(Self::Index(index));
+        }
+        if let Some(time) = units::parse_time(text, now) {
             return Ok(Self::Time(time));
         }
         if text != "newest" {
@@ -40,19 +45,13 @@ impl Point {
     }
 }
 
-fn time_ago(text: &str, now: Timestamp) -> Option<Timestamp> {
-    // jiff would read 03:10:00 as three hours, where people mean a time of day.
-    let span: Span = text.parse().ok().filter(|_| !text.contains(':'))?;
-    let duration = span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
-    now.checked_sub(duration.abs()).ok()
-}
-
 /// The form that [`Point::parse`] reads as the same point at any later time.
 impl fmt::Display for Point {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Newest => f.write_str("newest"),
             Self::Revision(revision) => revision.fmt(f),
+            Self::Index(index) => write!(f, "index={index}"),
             Self::Time(time) => write!(f, "{time:.3}"),
         }
     }

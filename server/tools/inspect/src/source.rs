@@ -75,8 +75,8 @@ pub(crate) fn revision_of(point: Point) -> Result<Option<i64>> {
     match point {
         Point::Newest => Ok(None),
         Point::Revision(revision) => Ok(Some(revision)),
-        Point::Time(_) => bail!(
-            "only an archive knows the times of changes. Give a revision, which the history of the keys shows, or \
+        Point::Time(_) | Point::Index(_) => bail!(
+            "only an archive knows the times and indexes of changes. Give a revision, which the history of the keys shows, or \
              use --archive"
         ),
     }

@@ -56,7 +56,7 @@ pub trait Store: Send + Sync {
 /// A store that an undo can write to.
 #[async_trait]
 pub trait Writable: Store {
-    /// Runs a transaction. It may be applied twice.
+    /// Sends a transaction at most once. After [`Unanswered`], it may have been applied.
     async fn txn(&self, request: TxnRequest) -> Result<TxnResponse>;
 
     /// The remaining seconds of a lease; `None` if it does not exist.
@@ -64,6 +64,12 @@ pub trait Writable: Store {
 
     /// Which cluster answers. It needs only the permission to read `span`.
     async fn identity(&self, span: &Span) -> Result<Identity>;
+
+    /// What the quota leaves of the fullest member; `None` if no member shows that.
+    async fn free_bytes(&self) -> Option<u64>;
+
+    /// What the limit `storedBytes` leaves of each prefix that has one. Only root may read that.
+    async fn free_bytes_by_prefix(&self) -> Vec<(Bytes, u64)>;
 }
 
 /// What tells a cluster from another one at the same address.
@@ -73,14 +79,14 @@ pub struct Identity {
     pub cluster_id: u64,
     /// The IDs of its ancestors, and then of its own history. etcd has none, and only root may read them.
     pub lineage: Vec<String>,
+    /// Its newest revision.
+    pub revision: i64,
 }
 
-impl Identity {
-    /// The part on which all members agree.
-    pub(crate) fn current(&self) -> (u64, Option<&String>) {
-        (self.cluster_id, self.lineage.last())
-    }
-}
+/// A write got no answer.
+#[derive(Debug, thiserror::Error)]
+#[error("the cluster did not answer a write, and may have applied it")]
+pub struct Unanswered;
 
 /// A revision that was needed has been compacted.
 #[derive(Debug, thiserror::Error)]
@@ -117,7 +123,7 @@ impl Span {
     }
 
     /// The `key` and the `range_end` of a request for the span.
-    pub(crate) fn bounds(&self) -> (Bytes, Bytes) {
+    pub fn bounds(&self) -> (Bytes, Bytes) {
         match self {
             Self::Key(key) => (key.clone(), Bytes::new()),
             // A request must have a key, and no key is smaller than a zero byte.

@@ -1,13 +1,15 @@
 //! Compares the answers with a model that keeps a copy of all keys for each revision. The store is the real `mvcc` on
 //! its engine in memory.
 
+mod plans;
+
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     ops::RangeInclusive,
     sync::{Arc, atomic::AtomicU64},
 };
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use bytes::Bytes;
 use futures::{
     StreamExt, TryStreamExt,
@@ -23,7 +25,7 @@ use proto::{
     keys,
     mvccpb::Event,
 };
-use tonic::{Status, async_trait};
+use tonic::async_trait;
 
 use crate::{
     space::Tally,
@@ -39,8 +41,8 @@ struct MemoryStore {
     /// The keys after each revision, from revision 1 on.
     states: Mutex<Vec<Keys>>,
     max_txn_ops: usize,
-    /// This many transactions are answered. The next one is applied, but its answer is lost.
-    answered_txns: Mutex<usize>,
+    faults: Mutex<plans::Faults>,
+    folder: tempfile::TempDir,
     cluster_id: Mutex<u64>,
 }
 
@@ -56,7 +58,8 @@ impl MemoryStore {
             store: Mutex::new(mvcc::Store::open(Arc::default()).unwrap()),
             states: Mutex::new(vec![Keys::new()]),
             max_txn_ops,
-            answered_txns: Mutex::new(usize::MAX),
+            faults: Mutex::default(),
+            folder: tempfile::tempdir().unwrap(),
             cluster_id: Mutex::new(1),
         };
         writes.iter().for_each(|write| store.write(write));
@@ -151,20 +154,19 @@ impl Store for MemoryStore {
 #[async_trait]
 impl Writable for MemoryStore {
     async fn txn(&self, request: TxnRequest) -> Result<TxnResponse> {
-        let refusal = |text: String| CallError(Status::invalid_argument(text));
-        if request.success.len() > self.max_txn_ops {
-            bail!(refusal(
-                "etcdserver: too many operations in txn request".into()
-            ));
-        }
-        let response = self.change(|writer| writer.txn(&request));
-        let mut answered = self.answered_txns.lock();
-        let Some(remaining) = answered.checked_sub(1) else {
-            *answered = usize::MAX;
-            bail!("no answer");
-        };
-        *answered = remaining;
-        Ok(response.map_err(|error| refusal(error.to_string()))?)
+        self.run_with_faults(&request)
+    }
+
+    async fn free_bytes(&self) -> Option<u64> {
+        Some(if self.faults.lock().is_full {
+            0
+        } else {
+            1 << 30
+        })
+    }
+
+    async fn free_bytes_by_prefix(&self) -> Vec<(Bytes, u64)> {
+        Vec::new()
     }
 
     async fn time_to_live(&self, lease: i64) -> Result<Option<i64>> {
@@ -175,6 +177,7 @@ impl Writable for MemoryStore {
     async fn identity(&self, _: &Span) -> Result<Identity> {
         Ok(Identity {
             cluster_id: *self.cluster_id.lock(),
+            revision: self.revision(),
             lineage: vec!["parent".into(), "own".into()],
         })
     }
@@ -193,14 +196,14 @@ fn writes(count: usize) -> impl Strategy<Value = Vec<Write>> {
     prop::collection::vec(write, 0..count)
 }
 
-fn options(prefix: &str) -> Options {
+fn options(store: &MemoryStore, prefix: &str) -> Options {
     Options {
         span: Span::Prefix(prefix.to_owned().into()),
         only_missing: false,
         leased: Leased::Skip,
         planned_at: None,
         allows_other_history: false,
-        scratch_dir: std::env::temp_dir(),
+        folder: store.folder.path().to_owned(),
     }
 }
 
@@ -310,62 +313,6 @@ proptest! {
         block_on(Source::Store(store.clone()).changes(&query, &mut replay));
         prop_assert_eq!(keys, store.keys_at(store.revision()));
     }
-
-    /// Other clients write between the plan and its writes, the answer to one transaction is lost, and the undo is
-    /// resumed. At the end it is itself undone.
-    #[test]
-    fn undo_agrees_with_the_model(
-        (writes, later_writes) in (writes(200), writes(8)),
-        prefix in "[ab/]",
-        target: prop::sample::Index,
-        (max_txn_ops, answered_txns) in (1..40_usize, 0..6_usize),
-        only_missing: bool,
-    ) {
-        let store = MemoryStore::new(max_txn_ops, &writes);
-        let planned_at = store.revision();
-        let to_revision = target.index(planned_at as usize) as i64 + 1;
-        let past = store.state(to_revision);
-        let mut options = Options { only_missing, ..options(&prefix) };
-        let plan = block_on(Plan::new(&past, store.clone(), &options));
-        prop_assert_eq!(store.revision(), planned_at);
-        later_writes.iter().for_each(|write| store.write(write));
-
-        let [then, planned, before] = [to_revision, planned_at, store.revision()].map(|at| store.keys_at(at));
-        let mut expected = before.clone();
-        let mut conflicts = 0;
-        let all_keys: BTreeSet<_> = then.keys().chain(planned.keys()).collect();
-        for key in all_keys.into_iter().filter(|key| options.span.contains(key)) {
-            if then.get(key) == planned.get(key) || (only_missing && planned.contains_key(key)) {
-                continue;
-            }
-            match then.get(key) {
-                wanted if before.get(key) != planned.get(key) => conflicts += u64::from(wanted != before.get(key)),
-                Some(value) => _ = expected.insert(key.clone(), value.clone()),
-                None => _ = expected.remove(key),
-            }
-        }
-
-        let before_undo = store.revision();
-        *store.answered_txns.lock() = answered_txns;
-        let mut progress = Progress::default();
-        if block_on(async { Ok(plan.apply(&progress).await.is_err()) }) {
-            options.planned_at = Some(planned_at);
-            progress = Progress::default();
-            block_on(async { Plan::new(&past, store.clone(), &options).await?.apply(&progress).await });
-        }
-        prop_assert_eq!(store.keys_at(store.revision()), expected);
-        prop_assert_eq!(progress.summary().of(Action::Conflict).count, conflicts);
-
-        // The revert of an undo that ran through leaves what other clients wrote before it.
-        *store.answered_txns.lock() = usize::MAX;
-        // A key that another client has set to the wanted value counts as written by the undo.
-        let revert = progress.revert().filter(|revert| options.planned_at.is_none() && revert.to_revision >= before_undo);
-        let options = Options { planned_at: revert.map(|revert| revert.planned_at), ..self::options(&prefix) };
-        let past = store.state(revert.map_or(before_undo, |revert| revert.to_revision));
-        let plan = block_on(Plan::new(&past, store.clone(), &options));
-        block_on(plan.apply(&Progress::default()));
-        prop_assert_eq!(store.keys_at(store.revision()), before);
-    }
 }
 
 #[test]
@@ -388,7 +335,7 @@ fn resumed_undo_keeps_later_writes_after_a_compaction() {
 
     let resumed = Options {
         planned_at: Some(5),
-        ..options("/")
+        ..options(&store, "/")
     };
     let progress = Progress::default();
     block_on(async {
@@ -436,7 +383,7 @@ fn leased_keys_follow_the_option() {
 
         let options = Options {
             leased,
-            ..options("/")
+            ..options(&store, "/")
         };
         let plan = block_on(Plan::new(&past, store.clone(), &options));
         revoke(REVOKED_AFTER_PLAN);
@@ -489,7 +436,8 @@ fn backup_of_another_history_is_refused() {
             (&["w", "x", "y", "z"], None, false),
             (&[], None, false),
         ] {
-            let (past, mut options) = (back_up(&store_with(keys), history), options("a/"));
+            let (past, mut options) =
+                (back_up(&store_with(keys), history), options(&cluster, "a/"));
             let plan = block_on(async { Ok(Plan::new(&past, cluster.clone(), &options).await) });
             assert_eq!(
                 plan.is_ok(),
@@ -502,27 +450,6 @@ fn backup_of_another_history_is_refused() {
     }
 }
 
-#[test]
-fn plan_is_not_applied_to_another_cluster() {
-    let cluster = store_with(&["a/1", "a/2"]);
-    let plan = |revision| {
-        block_on(Plan::new(
-            &cluster.state(revision),
-            cluster.clone(),
-            &options("a/"),
-        ))
-    };
-    let shown = plan(2);
-    assert_eq!(shown.checksum(), plan(2).checksum());
-    assert_ne!(shown.checksum(), plan(1).checksum());
-
-    *cluster.cluster_id.lock() = 2;
-    assert_ne!(shown.checksum(), plan(2).checksum());
-    let applied = block_on(async { Ok(shown.apply(&Progress::default()).await) });
-    assert!(applied.unwrap_err().is::<undo::OtherCluster>());
-    assert_eq!(cluster.revision(), 3);
-}
-
 proptest! {
     #[test]
     fn own_backup_is_never_taken_for_another_history(before in writes(30), after in writes(30), compacts: bool) {
@@ -533,7 +460,7 @@ proptest! {
             let newest = cluster.revision();
             cluster.change(|writer| writer.compact(newest)).unwrap();
         }
-        let options = Options { only_missing: true, ..options("a") };
+        let options = Options { only_missing: true, ..options(&cluster, "a") };
         let plan = block_on(async { Ok(Plan::new(&past, cluster, &options).await) });
         prop_assert_eq!(plan.err().map(|error| error.to_string()), None);
     }

@@ -25,7 +25,7 @@ const MAX_WATCHED_PREFIXES: usize = 10_000;
 pub struct Rate {
     /// The user, the name in the certificate, or the IP address. Empty if the cluster does not report clients.
     pub client: String,
-    /// The IP address and port of the client's last call.
+    /// The IP address and port of the connection that makes most of these calls, or else of any.
     pub address: String,
     /// `None` for calls that name no key.
     pub prefix: Option<Bytes>,
@@ -136,7 +136,7 @@ async fn watch_writes(
     depth: u8,
     duration: Duration,
 ) -> Result<SampleResponse> {
-    let mut batches = cluster.follow(&Span::Prefix(prefix.clone())).await?;
+    let mut batches = cluster.follow(&Span::Prefix(prefix.clone()), None).await?;
     let deadline = Instant::now() + duration;
     let mut flows = BTreeMap::<Bytes, Flow>::new();
     while let Ok(batch) = timeout_at(deadline, batches.try_next()).await
@@ -182,7 +182,12 @@ fn add_up(samples: Vec<SampleResponse>) -> Vec<Rate> {
             };
             rates
                 .entry(identity)
-                .and_modify(|sum| *sum += &rate)
+                .and_modify(|sum: &mut Rate| {
+                    if rate.load() > sum.load() {
+                        sum.address.clone_from(&rate.address);
+                    }
+                    *sum += &rate;
+                })
                 .or_insert(rate);
         }
     }

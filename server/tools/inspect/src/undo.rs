@@ -1,27 +1,30 @@
 //! Writes an earlier state of some keys into a running cluster.
 //!
-//! A [`Plan`] is the difference between that state and the cluster at one revision. It waits in a temporary file, so a
-//! compaction cannot take it away while a person decides. Each write is guarded by the key's revision in the plan. So a
-//! write that is repeated after a timeout, or by a resumed undo, has no second effect.
+//! A [`Plan`] is the difference between that state and the cluster at one revision. Its file has both values of each key, and
+//! what has been written. So a resume and a revert need neither the source nor the cluster's history. Each write is guarded
+//! by the key's revision in the plan.
 
 mod apply;
+mod check;
+mod file;
 mod origin;
-mod spool;
+mod unanswered;
 
 use std::{
-    hash::{DefaultHasher, Hash, Hasher},
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
 };
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use proto::mvccpb::KeyValue;
 use rustc_hash::FxHashMap;
 
-pub use self::apply::{OtherCluster, Progress, Revert};
-use self::spool::{Spool, Step};
-use crate::{Difference, Differences, Identity, Span, State, Writable, store::TooOld};
+pub use self::{apply::Progress, check::NoRoom, file::plan_path, origin::OtherCluster};
+use self::{
+    file::{Header, Outcome, PlanFile, Step, Value},
+    origin::Origin,
+};
+use crate::{Difference, Differences, Span, State, Writable, store::TooOld, text::count};
 
 /// The number of keys of each kind that a plan and its result name. The others are only counted.
 pub const NAMED_KEYS: usize = 20;
@@ -55,11 +58,11 @@ pub struct Options {
     pub planned_at: Option<i64>,
     /// Whether the earlier state may be that of another cluster.
     pub allows_other_history: bool,
-    /// The folder for the plan's temporary file.
-    pub scratch_dir: PathBuf,
+    /// The folder for the plan's file.
+    pub folder: PathBuf,
 }
 
-/// What an undo does to a key.
+/// What an undo does to a key. The files of plans have these numbers, so add new ones at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// The key is missing, and gets its earlier value.
@@ -72,16 +75,29 @@ pub enum Action {
     SkipLeased,
     /// The key has changed since the plan.
     Conflict,
+    /// Another client has made the planned change.
+    Unneeded,
+    /// The cluster has refused the write. A resume tries it again.
+    Refused,
 }
 
 impl Action {
     /// All actions, in the order in which they are shown.
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 7] = [
         Self::Recreate,
         Self::Revert,
         Self::Delete,
         Self::SkipLeased,
         Self::Conflict,
+        Self::Unneeded,
+        Self::Refused,
+    ];
+    /// Those that write nothing.
+    pub const SKIPS: [Self; 4] = [
+        Self::SkipLeased,
+        Self::Conflict,
+        Self::Unneeded,
+        Self::Refused,
     ];
 
     /// What happens to such keys, for people.
@@ -92,6 +108,8 @@ impl Action {
             Self::Delete => "delete, because created since",
             Self::SkipLeased => "skip, because of a lease",
             Self::Conflict => "skip, because changed after the plan",
+            Self::Unneeded => "skip, because another client has done the same",
+            Self::Refused => "refused by the cluster",
         }
     }
 }
@@ -121,6 +139,20 @@ impl Summary {
         actions.map(|action| self.of(action).count).iter().sum()
     }
 
+    /// The writes as a question or a button names them, such as `Write 2 keys and delete 1 key`.
+    pub fn describe_writes(&self) -> String {
+        let deletions = self.of(Action::Delete).count;
+        match (self.writes() - deletions, deletions) {
+            (puts, 0) => format!("Write {}", count(puts, "key")),
+            (0, _) => format!("Delete {}", count(deletions, "key")),
+            (puts, _) => format!(
+                "Write {} and delete {}",
+                count(puts, "key"),
+                count(deletions, "key")
+            ),
+        }
+    }
+
     fn add(&mut self, action: Action, key: &[u8]) {
         let keys = &mut self.0[action as usize];
         keys.count += 1;
@@ -136,22 +168,28 @@ pub struct Plan {
     pub to_revision: i64,
     /// The cluster's revision that the plan is for.
     pub planned_at: i64,
+    /// The keys that it covers.
+    pub span: Span,
+    /// Whether it takes back the writes of another plan.
+    pub is_revert: bool,
     /// What it will do.
     pub summary: Summary,
-    /// Whether `planned_at` is compacted, so that a key that was deleted since then would be recreated.
-    pub is_outdated: bool,
+    /// The number of keys that earlier runs have written. `summary` leaves them out.
+    pub written: u64,
+    /// The size of the remaining writes in transactions.
+    bytes: usize,
+    /// The plan that has taken back the writes of earlier runs.
+    reverted_by: Option<PathBuf>,
     cluster: Arc<dyn Writable>,
-    identity: Identity,
-    span: Span,
-    steps: Spool,
-    hasher: DefaultHasher,
+    origin: Origin,
+    file: PlanFile,
 }
 
 impl Plan {
     /// Compares `past` with the cluster. It writes nothing.
     ///
     /// # Errors
-    /// `past` is of another cluster, a store fails, or the temporary file cannot be written.
+    /// `past` is of another cluster, a store fails, or the plan's file cannot be written.
     pub async fn new(past: &State, cluster: Arc<dyn Writable>, options: &Options) -> Result<Self> {
         let span = &options.span;
         let identity = cluster.identity(span).await?;
@@ -170,32 +208,29 @@ impl Plan {
             "the backup is of another cluster, or of another history of this one. {OTHER_HISTORY_HINT}"
         );
 
-        let mut plan = Self {
+        let origin = Origin::read(&present, identity, span).await?;
+        let planned_at = options.planned_at.unwrap_or(present.revision);
+        let header = Header {
+            id: rand::random(),
+            origin: origin.clone(),
+            name: span.name().clone(),
+            is_prefix: matches!(span, Span::Prefix(_)),
             to_revision: past.revision,
-            planned_at: options.planned_at.unwrap_or(present.revision),
-            summary: Summary::default(),
-            is_outdated: options
-                .planned_at
-                .is_some_and(|revision| revision != present.revision),
-            cluster,
-            identity,
-            span: span.clone(),
-            hasher: DefaultHasher::new(),
-            steps: Spool::create(&options.scratch_dir)?,
+            planned_at,
+            is_revert: false,
         };
-
-        let mut known_leases = FxHashMap::default();
+        let mut file = PlanFile::create(&options.folder, header)?;
+        let mut leases = Leases::new(&*cluster);
         let mut differences = Differences::between(past, &present, span);
         while let Some(difference) = differences.next().await? {
-            if options.only_missing && difference.after.is_some() {
-                continue;
+            if !options.only_missing || difference.after.is_none() {
+                let (step, outcome) =
+                    decide(difference, planned_at, options.leased, &mut leases).await?;
+                file.push(&step, outcome)?;
             }
-            let key = difference.key.clone();
-            let action = plan
-                .add(difference, options.leased, &mut known_leases)
-                .await?;
-            plan.summary.add(action, &key);
         }
+        file.finish()?;
+        let plan = Self::load(file, cluster, origin)?;
 
         // After the deletion of all keys nothing is left to compare, and nothing to lose.
         ensure!(
@@ -205,15 +240,166 @@ impl Plan {
         Ok(plan)
     }
 
-    /// A checksum of the cluster's identity and of all differences. It can differ between two builds.
-    pub fn checksum(&self) -> u64 {
-        let mut hasher = self.hasher.clone();
-        self.identity.current().hash(&mut hasher);
-        hasher.finish()
+    /// Opens a saved plan, to carry out its rest.
+    ///
+    /// # Errors
+    /// [`OtherCluster`]; the file is damaged or in use; its writes were reverted; or the cluster fails.
+    pub async fn resume(
+        path: &Path,
+        cluster: Arc<dyn Writable>,
+        allows_other_history: bool,
+    ) -> Result<Self> {
+        let plan = Self::open(path, cluster, allows_other_history).await?;
+        let revert = plan_path(plan.file.folder(), plan.revert_id());
+        if revert.exists()
+            && Self::open(&revert, plan.cluster.clone(), allows_other_history)
+                .await?
+                .written
+                > 0
+        {
+            ensure!(
+                plan.summary.writes() > 0,
+                "this plan was carried out, and then reverted. To write its keys again, run 'cairn undo' with --revert {}",
+                revert.display()
+            );
+            return Ok(Self {
+                reverted_by: Some(revert),
+                ..plan
+            });
+        }
+        Ok(plan)
+    }
+
+    /// The plan that takes back exactly the writes of a saved one. If that has begun, it is continued.
+    ///
+    /// # Errors
+    /// As for [`Plan::resume`].
+    pub async fn revert(
+        path: &Path,
+        cluster: Arc<dyn Writable>,
+        allows_other_history: bool,
+    ) -> Result<Self> {
+        let undone = Self::open(path, cluster.clone(), allows_other_history).await?;
+        let (folder, id) = (undone.file.folder(), undone.revert_id());
+        if plan_path(folder, id).exists() {
+            return Self::resume(&plan_path(folder, id), cluster, allows_other_history).await;
+        }
+
+        let origin = Origin::read_current(&cluster, &undone.span).await?;
+        let header = Header {
+            id,
+            to_revision: undone.planned_at,
+            planned_at: origin.revision,
+            origin: origin.clone(),
+            is_revert: true,
+            ..undone.file.header.clone()
+        };
+        let mut file = PlanFile::create(folder, header)?;
+        let mut leases = Leases::new(&*cluster);
+        for entry in undone.file.entries() {
+            let file::Entry {
+                step,
+                outcome: Outcome::Written(revision),
+                ..
+            } = entry?
+            else {
+                continue;
+            };
+            let inverse = Step {
+                key: step.key,
+                guard: step.wanted.as_ref().map_or(0, |_| revision),
+                wanted: step.replaced,
+                replaced: step.wanted,
+            };
+            file.push(&inverse, leases.check(&inverse).await?)?;
+        }
+        file.finish()?;
+        Self::load(file, cluster, origin)
+    }
+
+    async fn open(
+        path: &Path,
+        cluster: Arc<dyn Writable>,
+        allows_other_history: bool,
+    ) -> Result<Self> {
+        let file = PlanFile::open(path)?;
+        let origin = file.header.origin.clone();
+        let mut plan = Self::load(file, cluster, origin)?;
+        if allows_other_history {
+            plan.origin = Origin::read_current(&plan.cluster, &plan.span).await?;
+        }
+        plan.origin.check(&plan.cluster, &plan.span).await?;
+
+        if plan.find_sent(&mut plan.sent_entries()?).await? {
+            return Self::load(plan.file, plan.cluster, plan.origin);
+        }
+        Ok(plan)
+    }
+
+    /// Reads the whole file, so damage shows before the first write.
+    fn load(file: PlanFile, cluster: Arc<dyn Writable>, origin: Origin) -> Result<Self> {
+        let (mut summary, mut written, mut bytes) = (Summary::default(), 0, 0);
+        for entry in file.entries() {
+            let file::Entry { step, outcome, .. } = entry?;
+            match outcome {
+                Outcome::Written(_) => written += 1,
+                Outcome::Skipped(action) if !outcome.is_open() => summary.add(action, &step.key),
+                _ => {
+                    summary.add(step.action(), &step.key);
+                    bytes += step.bytes();
+                }
+            }
+        }
+
+        let Header {
+            name,
+            is_prefix,
+            to_revision,
+            planned_at,
+            is_revert,
+            ..
+        } = file.header.clone();
+        let span = if is_prefix {
+            Span::Prefix(name)
+        } else {
+            Span::Key(name)
+        };
+        Ok(Self {
+            to_revision,
+            planned_at,
+            span,
+            is_revert,
+            summary,
+            written,
+            bytes,
+            reverted_by: None,
+            cluster,
+            origin,
+            file,
+        })
+    }
+
+    /// What names the plan, and its file.
+    pub fn id(&self) -> u64 {
+        self.file.header.id
+    }
+
+    /// The same writes always get the same revert, so a repeated command takes nothing back twice.
+    fn revert_id(&self) -> u64 {
+        (self.id().rotate_left(32) ^ self.written).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+    }
+
+    /// Lets the plan outlast this process, and returns its path.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn save(&mut self) -> Result<PathBuf> {
+        self.file.save()?;
+        Ok(self.file.path.clone())
     }
 
     /// What a person should know before the writes, in sentences.
-    pub fn warnings(&self) -> Vec<&'static str> {
+    pub fn warnings(&self) -> Vec<String> {
         let is_foreign = self.to_revision > self.planned_at;
         let warnings = [
             (
@@ -221,71 +407,88 @@ impl Plan {
                 "The source has a later revision than the cluster. Check that it is of this cluster.",
             ),
             (
-                self.is_outdated,
+                self.file.header.origin.revision != self.planned_at,
                 "The revision of the first plan is compacted, so keys that were deleted since are recreated too.",
             ),
             (
-                !self.is_atomic(),
+                !apply::fits_one_batch(self.summary.writes() as usize, self.bytes),
                 "This takes several transactions, so clients will see some keys return before others.",
             ),
         ];
+        let reverted = self.reverted_by.as_ref().map(|path| format!("The earlier writes were reverted. To write those keys again, run 'cairn undo' with --revert {}", path.display()));
         warnings
             .into_iter()
-            .filter_map(|(applies, text)| applies.then_some(text))
+            .filter(|(applies, _)| *applies)
+            .map(|(_, text)| text.to_owned())
+            .chain(reverted)
             .collect()
     }
+}
 
-    /// Whether all writes fit into one transaction, so that no client sees only some of them.
-    fn is_atomic(&self) -> bool {
-        apply::fits_one_batch(self.steps.count(), self.steps.bytes())
+/// The step for one key, and whether it is skipped.
+async fn decide(
+    difference: Difference,
+    planned_at: i64,
+    leased: Leased,
+    leases: &mut Leases<'_>,
+) -> Result<(Step, Outcome)> {
+    let mut step = Step {
+        key: difference.key,
+        wanted: difference.before.as_ref().map(Value::from),
+        replaced: difference.after.as_ref().map(Value::from),
+        guard: difference.after.map_or(0, |kv| kv.mod_revision),
+    };
+    let has_lease = step
+        .wanted
+        .iter()
+        .chain(&step.replaced)
+        .any(|value| value.lease != 0);
+    if let (Leased::Detach, Some(wanted)) = (leased, &mut step.wanted) {
+        wanted.lease = 0;
     }
 
-    /// Decides about one key, and adds its step if it has one.
-    async fn add(
-        &mut self,
-        difference: Difference,
-        leased: Leased,
-        known_leases: &mut FxHashMap<i64, bool>,
-    ) -> Result<Action> {
-        let Difference {
-            key,
-            before: past,
-            after: present,
-        } = difference;
-        let guard = present.as_ref().map_or(0, |kv| kv.mod_revision);
-        // Before the leases are looked up, which may expire between two equal plans.
-        (&key, past.as_ref().map(|kv| &kv.value), guard).hash(&mut self.hasher);
-        if guard > self.planned_at {
-            return Ok(Action::Conflict);
-        }
+    let outcome = if step.guard > planned_at {
+        Outcome::Skipped(Action::Conflict)
+    } else if has_lease && leased == Leased::Skip {
+        Outcome::Skipped(Action::SkipLeased)
+    } else {
+        leases.check(&step).await?
+    };
+    if !outcome.is_open() {
+        (step.wanted, step.replaced) = (None, None);
+    }
+    Ok((step, outcome))
+}
 
-        let lease_of = |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.lease);
-        let lease = match (leased, lease_of(&past)) {
-            (Leased::Skip, 0) if lease_of(&present) == 0 => 0,
-            (Leased::Skip, _) => return Ok(Action::SkipLeased),
-            (Leased::Detach, _) | (Leased::Attach, 0) => 0,
-            (Leased::Attach, lease) if self.lease_exists(lease, known_leases).await? => lease,
-            (Leased::Attach, _) => return Ok(Action::SkipLeased),
-        };
-        let step = Step {
-            key,
-            value: past.map(|kv| kv.value),
-            lease,
-            guard,
-        };
-        self.steps.push(&step)?;
-        Ok(step.action())
+/// Remembers which leases exist.
+struct Leases<'a> {
+    cluster: &'a dyn Writable,
+    known: FxHashMap<i64, bool>,
+}
+
+impl<'a> Leases<'a> {
+    fn new(cluster: &'a dyn Writable) -> Self {
+        Self {
+            cluster,
+            known: FxHashMap::default(),
+        }
     }
 
-    async fn lease_exists(&self, lease: i64, known: &mut FxHashMap<i64, bool>) -> Result<bool> {
-        if let Some(exists) = known.get(&lease) {
-            return Ok(*exists);
+    /// Skips a step whose lease has ended.
+    async fn check(&mut self, step: &Step) -> Result<Outcome> {
+        let lease = step.wanted.as_ref().map_or(0, |value| value.lease);
+        let exists = match self.known.get(&lease) {
+            Some(exists) => *exists,
+            None => lease == 0 || self.cluster.time_to_live(lease).await?.is_some(),
+        };
+        if self.known.len() == MAX_KNOWN_LEASES {
+            self.known.clear();
         }
-        if known.len() == MAX_KNOWN_LEASES {
-            known.clear();
-        }
-        let exists = self.cluster.time_to_live(lease).await?.is_some();
-        known.insert(lease, exists);
-        Ok(exists)
+        self.known.insert(lease, exists);
+        Ok(if exists {
+            Outcome::Pending
+        } else {
+            Outcome::Skipped(Action::SkipLeased)
+        })
     }
 }

@@ -73,6 +73,9 @@ impl Call {
             members: Arc::clone(&self.shared.store),
             login: self.identity.login.clone(),
             on_behalf_of: self.identity.on_behalf_of.as_deref().map(str::to_owned),
+            // An agent gets the delay in its error instead.
+            max_limit_wait: std::time::Duration::ZERO,
+            pages: None,
         })
     }
 

@@ -59,6 +59,16 @@ pub(super) async fn run(command: &Inspect, flags: &HistoryFlags) -> anyhow::Resu
         if newest.omitted > 0 {
             note!("Not shown: {}.", count(newest.omitted, "earlier change"));
         }
+        if let Some(split) = newest
+            .changes
+            .front()
+            .filter(|oldest| Some(oldest.revision) == newest.omitted_revision)
+        {
+            note!(
+                "Some of them belong to revision {}. Raise --limit to see all of it.",
+                split.revision
+            );
+        }
         newest
             .changes
             .into_iter()
@@ -81,7 +91,7 @@ pub(super) async fn run(command: &Inspect, flags: &HistoryFlags) -> anyhow::Resu
             );
             suggest_prefix(&query.span);
         }
-        Some(last) if flags.deleted && !query.span.name().is_empty() => {
+        Some(last) if flags.deleted => {
             let flags = format!(" --only-missing{}", source_flags(&command.source));
             let undo = |deletion: i64| undo_command(command, &query.span, deletion - 1, &flags);
             // A script deletes key by key. And a lease that ends after an accident is the last deletion.

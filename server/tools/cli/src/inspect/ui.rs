@@ -9,13 +9,13 @@ use std::{
 
 use anyhow::Context;
 use client::Members;
-use config::{Inspect, UiFlags};
+use config::{Credentials, Inspect, UiFlags};
 use console::Console;
 use inspect::Source;
 use process::command::wait_for_signal;
 use tokio::{net::TcpListener, process::Command, task::spawn_blocking};
 
-use super::{connect, print};
+use super::{connect, print, undo::plan_folder};
 
 /// With a fixed port, a link to a page also works in the console of a colleague.
 const DEFAULT_PORT: u16 = 2391;
@@ -28,13 +28,22 @@ pub(super) async fn run(command: &Inspect, flags: &UiFlags) -> anyhow::Result<()
     let console = Console::new(console::Options {
         cluster: connect(command)?,
         members: Members::new(&command.client)?.with_discovery(flags.cluster),
+        user: match &command.client.credentials {
+            Some(Credentials::Password { name, .. }) => Some(name.clone()),
+            _ => None,
+        },
         archive,
         allows_writes: flags.write,
-        scratch_dir: command
-            .source
-            .scratch_dir
-            .clone()
-            .unwrap_or_else(env::temp_dir),
+        // A console that only reads saves no plan, and must start without a folder for them.
+        plan_folder: if flags.write {
+            plan_folder(&command.source)?
+        } else {
+            command
+                .source
+                .scratch_dir
+                .clone()
+                .unwrap_or_else(env::temp_dir)
+        },
     });
 
     let listener = bind(flags.listen).await?;

@@ -1,26 +1,35 @@
 //! `cairn undo`: shows the plan, asks, writes, and says how to resume or revert it.
 
-use std::{fmt::Write, fs, io, sync::Arc};
+use std::{
+    env,
+    fmt::Write,
+    fs, io,
+    os::unix::{ffi::OsStrExt, fs::MetadataExt},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
-use anyhow::{Context, bail};
-use config::{Inspect, LeasedKeys, UndoFlags};
+use anyhow::{Context, bail, ensure};
+use config::{Inspect, LeasedKeys, SourceFlags, UndoFlags};
 use contract::backup::{UNDO_HAD_CONFLICTS, Undone};
 use inspect::{
-    Point, Span, State,
+    Point, State,
     text::{count, escape, number},
-    undo::{Action, Leased, Options, OtherCluster, Plan, Progress, Summary},
+    undo::{Action, Leased, NoRoom, Options, OtherCluster, Plan, Progress, Summary},
 };
 use process::{command::CommandError, format_error};
 use serde::Serialize;
 use tokio::task::spawn_blocking;
 
 use super::{
-    Name, connect, describe, interruptible, open_source, parse_point, print, print_json,
-    print_note, state_at, suggest_prefix, to_span, undo_command, with_exit_code, with_progress,
+    Name, connect, describe, endpoints_flag, interruptible, open_source, parse_point, print,
+    print_json, print_note, shell_word, state_at, suggest_prefix, to_span, with_exit_code,
+    with_progress,
 };
 
 /// The number of keys of each action that the text names.
 const NAMED_KEYS: usize = 5;
+const NOTHING_WRITTEN: &str = "nothing was written";
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -30,6 +39,8 @@ struct JsonResult {
     dry_run: bool,
     /// The first of the keys that have changed since the plan.
     conflicting_keys: Vec<Name>,
+    /// The saved plan, for `--resume` and `--revert`.
+    plan_file: Option<String>,
 }
 
 pub(super) async fn run(command: &Inspect, flags: &UndoFlags) -> Result<(), CommandError> {
@@ -48,7 +59,7 @@ pub(super) async fn run(command: &Inspect, flags: &UndoFlags) -> Result<(), Comm
         conflicts @ 1.. if !flags.dry_run => Err(CommandError::new(
             UNDO_HAD_CONFLICTS,
             format!(
-                "the undo left out {} that changed after its plan. Run it again for a plan that includes them",
+                "the undo left out {} that changed after its plan. A new plan would overwrite such keys",
                 count(conflicts, "key")
             ),
         )),
@@ -57,56 +68,52 @@ pub(super) async fn run(command: &Inspect, flags: &UndoFlags) -> Result<(), Comm
 }
 
 async fn plan_and_apply(command: &Inspect, flags: &UndoFlags) -> anyhow::Result<Undone> {
-    let span = to_span(&flags.keys);
-    let point = parse_point("to", flags.to.as_ref())?.unwrap_or(Point::Newest);
-    let plan = interruptible(make_plan(command, flags, point)).await;
-    let plan = plan.context("nothing was written")?;
+    let plan = interruptible(find_plan(command, flags)).await;
+    let mut plan = plan.context(NOTHING_WRITTEN)?;
     let (to_revision, planned_at) = (plan.to_revision, plan.planned_at);
-    let writes = plan.summary.writes();
-    let text = describe_plan(&plan, &span);
-    if command.json {
-        print_note(&text);
-    } else {
-        print(&text)?;
-    }
-
-    if plan.summary == Summary::default() {
-        suggest_prefix(&span);
+    let say = |text: &str| {
+        if command.json {
+            print_note(text);
+            return Ok(());
+        }
+        print(text)
+    };
+    say(&describe_plan(&plan))?;
+    if plan.summary == Summary::default() && plan.written == 0 {
+        suggest_prefix(&plan.span);
     }
 
     let mut summary = plan.summary.clone();
-    if writes > 0 && !flags.dry_run {
-        if !flags.yes {
-            interruptible(ask(writes))
-                .await
-                .context("nothing was written")?;
-        }
-        let progress = Progress::default();
-        let written = || {
-            format!(
-                "{} of {}",
-                number(progress.summary().writes()),
-                count(writes, "key")
-            )
-        };
-        let applied = with_progress(
-            || format!("wrote {}", written()),
-            interruptible(plan.apply(&progress)),
-        );
-        // The point may have been a time ago, which would mean another one in the next run.
-        if let Err(error) = applied.await {
-            if error.is::<OtherCluster>() {
-                return Err(error.context("nothing was written"));
+    let mut saved = None;
+    if summary.writes() > 0 {
+        confirm(&mut plan, flags).await.context(NOTHING_WRITTEN)?;
+        let path = saved.insert(plan.save().context(NOTHING_WRITTEN)?);
+        if flags.dry_run {
+            say(&format!(
+                "To carry out exactly this plan: {}\n",
+                saved_plan_command(command, "resume", path)
+            ))?;
+        } else {
+            let (progress, written_before) = (Progress::default(), plan.written);
+            let applied = apply(plan, path, &progress).await;
+            summary = progress.summary();
+            if applied.is_ok() || summary.writes() > 0 {
+                let mut text = format!(
+                    "Wrote {}.\n{}",
+                    count(summary.writes(), "key"),
+                    list_keys(&summary, &Action::SKIPS)
+                );
+                if written_before + summary.writes() > 0 {
+                    let _ = writeln!(
+                        text,
+                        "To revert these writes: {}",
+                        saved_plan_command(command, "revert", path)
+                    );
+                }
+                // The keys are written, also if that cannot be printed.
+                let _ = say(&text);
             }
-            note!(
-                "To resume the undo, run the same command with --to {point} --planned-at {planned_at}"
-            );
-            return Err(error.context(format!("the undo stopped after {}", written())));
-        }
-        summary = progress.summary();
-        if !command.json {
-            // The undo is done, also if its result cannot be printed.
-            let _ = print(&describe_result(command, flags, &progress));
+            applied.inspect_err(|error| advise_resume(path, error))?;
         }
     }
 
@@ -126,12 +133,145 @@ async fn plan_and_apply(command: &Inspect, flags: &UndoFlags) -> anyhow::Result<
             undone: undone.clone(),
             dry_run: flags.dry_run,
             conflicting_keys: conflicts.map(|key| Name::new(key)).collect(),
+            plan_file: saved.map(|path| path.display().to_string()),
         })?;
     }
     Ok(undone)
 }
 
-async fn make_plan(command: &Inspect, flags: &UndoFlags, point: Point) -> anyhow::Result<Plan> {
+/// Checks the plan, and asks. A refused plan is saved, so that its values outlast whatever is done about the refusal.
+async fn confirm(plan: &mut Plan, flags: &UndoFlags) -> anyhow::Result<()> {
+    match interruptible(async { Ok(plan.check().await) }).await? {
+        Ok(None) => {}
+        Ok(Some(warning)) => note!("Warning: {warning}"),
+        Err(error) if flags.dry_run => note!(
+            "Warning: this plan cannot be carried out now: {}",
+            format_error(&error)
+        ),
+        Err(error) => {
+            advise_resume(&plan.save()?, &error);
+            return Err(error);
+        }
+    }
+    if flags.yes || flags.dry_run {
+        return Ok(());
+    }
+    interruptible(ask(&plan.summary)).await
+}
+
+async fn apply(plan: Plan, path: &Path, progress: &Progress) -> anyhow::Result<()> {
+    // A command that is killed cannot say this later.
+    note!("The plan is saved as {}", path_word(path));
+    let writes = count(plan.summary.writes(), "key");
+    let written = || format!("{} of {writes}", number(progress.summary().writes()));
+    let applied = with_progress(
+        || format!("wrote {}", written()),
+        interruptible(plan.apply(progress)),
+    );
+    applied
+        .await
+        .with_context(|| format!("the undo stopped after {}", written()))
+}
+
+fn advise_resume(path: &Path, error: &anyhow::Error) {
+    if error.is::<NoRoom>() {
+        note!(
+            "The saved plan has all its values. So you may run 'cairn compaction' and 'cairn defrag', if you need no other history."
+        );
+    }
+    note!(
+        "To resume the undo, run the same command with --resume {}",
+        path_word(path)
+    );
+}
+
+fn path_word(path: &Path) -> String {
+    shell_word(path.as_os_str().as_bytes())
+}
+
+fn saved_plan_command(command: &Inspect, flag: &str, path: &Path) -> String {
+    format!(
+        "cairn undo --{flag} {}{}",
+        path_word(path),
+        endpoints_flag(command)
+    )
+}
+
+/// Creates the private folder for plans. By default it outlasts a reboot, if the user has a home.
+pub(super) fn plan_folder(source: &SourceFlags) -> anyhow::Result<PathBuf> {
+    let user = rustix::process::geteuid().as_raw();
+    let create = |parent: &Path| {
+        let folder = std::path::absolute(parent.join(format!("cairn-plans-{user}")))?;
+        let created = fs::create_dir_all(&folder).and_then(|()| tempfile::tempfile_in(&folder));
+        created.with_context(|| {
+            format!(
+                "could not write to {}; choose another --scratch-dir",
+                folder.display()
+            )
+        })?;
+        // In a shared folder, another user may have been first.
+        ensure!(
+            folder.symlink_metadata()?.uid() == user,
+            "{} belongs to another user; choose another --scratch-dir",
+            folder.display()
+        );
+        Ok(folder)
+    };
+    if let Some(scratch) = &source.scratch_dir {
+        return create(scratch);
+    }
+
+    let variable = |name| {
+        env::var_os(name)
+            .map(PathBuf::from)
+            .filter(|path| path.is_absolute())
+    };
+    // With sudo, the home can be that of another user.
+    let home =
+        variable("HOME").filter(|home| home.metadata().is_ok_and(|found| found.uid() == user));
+    let state = variable("XDG_STATE_HOME").or(home.map(|home| home.join(".local/state")));
+    state
+        .and_then(|state| create(&state).ok())
+        .map_or_else(|| create(&env::temp_dir()), Ok)
+}
+
+/// Opens the saved plan that the flags name, or else makes one.
+async fn find_plan(command: &Inspect, flags: &UndoFlags) -> anyhow::Result<Plan> {
+    let opened = match (&flags.resume, &flags.revert) {
+        (None, None) => return make_plan(command, flags).await,
+        // A revert resumes by itself.
+        (_, Some(path)) => {
+            Plan::revert(path, Arc::new(connect(command)?), flags.other_history).await
+        }
+        (Some(path), None) => {
+            Plan::resume(path, Arc::new(connect(command)?), flags.other_history).await
+        }
+    };
+    if opened
+        .as_ref()
+        .is_err_and(anyhow::Error::is::<OtherCluster>)
+    {
+        note!("If this cluster has replaced the plan's own, add --other-history.");
+    }
+
+    // The flags of the first command may stay, but they cannot narrow its plan.
+    let plan = opened?;
+    let has_keys = flags.keys.key.is_some() || flags.keys.prefix.is_some();
+    ensure!(
+        !has_keys || to_span(&flags.keys) == plan.span,
+        "the saved plan is for {}, and cannot be changed",
+        describe(&plan.span)
+    );
+    let only_recreates = plan.summary.writes() == plan.summary.of(Action::Recreate).count;
+    ensure!(
+        !flags.only_missing || only_recreates,
+        "the saved plan also changes or deletes keys: leave out --only-missing, or make a new one"
+    );
+    Ok(plan)
+}
+
+async fn make_plan(command: &Inspect, flags: &UndoFlags) -> anyhow::Result<Plan> {
+    let point = parse_point("to", flags.to.as_ref())?.unwrap_or(Point::Newest);
     let options = Options {
         span: to_span(&flags.keys),
         only_missing: flags.only_missing,
@@ -142,11 +282,7 @@ async fn make_plan(command: &Inspect, flags: &UndoFlags, point: Point) -> anyhow
         },
         planned_at: flags.planned_at,
         allows_other_history: flags.other_history,
-        scratch_dir: command
-            .source
-            .scratch_dir
-            .clone()
-            .unwrap_or_else(std::env::temp_dir),
+        folder: plan_folder(&command.source)?,
     };
     // A cluster that cannot be reached should fail the command before a long replay.
     let cluster = Arc::new(connect(command)?);
@@ -157,8 +293,8 @@ async fn make_plan(command: &Inspect, flags: &UndoFlags, point: Point) -> anyhow
     with_progress(|| "comparing the keys".to_owned(), plan).await
 }
 
-async fn ask(writes: u64) -> anyhow::Result<()> {
-    print_note(&format!("Write {}? [y/N] ", count(writes, "key")));
+async fn ask(summary: &Summary) -> anyhow::Result<()> {
+    print_note(&format!("{}? [y/N] ", summary.describe_writes()));
     let answer = spawn_blocking(|| io::stdin().lines().next()).await?;
     match answer
         .transpose()?
@@ -174,44 +310,31 @@ async fn ask(writes: u64) -> anyhow::Result<()> {
     }
 }
 
-fn describe_plan(plan: &Plan, span: &Span) -> String {
-    let (to, from, span) = (plan.to_revision, plan.planned_at, describe(span));
+fn describe_plan(plan: &Plan) -> String {
+    let (to, from, span) = (plan.to_revision, plan.planned_at, describe(&plan.span));
     let mut text = match plan.summary.writes() {
+        0 if plan.written > 0 => "Nothing to write: this plan has been carried out.\n".to_owned(),
+        0 if plan.is_revert && plan.summary == Summary::default() => {
+            "Nothing to write: that undo has written no key.\n".to_owned()
+        }
         0 if plan.summary == Summary::default() => {
             format!(
                 "Nothing to write: there is no change to undo in {span}, from revision {to} to {from}.\n"
             )
         }
         0 => format!("Nothing to write: all keys that differ in {span} are skipped.\n"),
+        _ if plan.is_revert => format!("Plan: take back the writes of an undo in {span}.\n"),
         _ => format!("Plan: return {span} from revision {from} to revision {to}.\n"),
     };
+    if plan.written > 0 {
+        let _ = writeln!(text, "  written earlier: {}", count(plan.written, "key"));
+    }
     text += &list_keys(&plan.summary, &Action::ALL);
     if plan.summary.of(Action::SkipLeased).count > 0 {
         text += "Keys with a lease belong to running clients. To write them too, see --leases.\n";
     }
     for warning in plan.warnings() {
         let _ = writeln!(text, "{warning}");
-    }
-    text
-}
-
-fn describe_result(command: &Inspect, flags: &UndoFlags, progress: &Progress) -> String {
-    let summary = progress.summary();
-    let mut text = format!("Wrote {}.\n", count(summary.writes(), "key"));
-    text += &list_keys(&summary, &[Action::SkipLeased, Action::Conflict]);
-    if let Some(revert) = progress.revert() {
-        let leases = match flags.leases {
-            LeasedKeys::Skip => "",
-            LeasedKeys::Attach | LeasedKeys::Detach => " --leases attach",
-        };
-        let revert_flags = format!(" --planned-at {}{leases}", revert.planned_at);
-        let revert = undo_command(
-            command,
-            &to_span(&flags.keys),
-            revert.to_revision,
-            &revert_flags,
-        );
-        let _ = writeln!(text, "To revert these writes: {revert}");
     }
     text
 }

@@ -17,7 +17,7 @@ use proto::{
 
 /// A value of `--write-out`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Format {
+pub(crate) enum Format {
     Simple,
     Fields,
     Json,
@@ -25,7 +25,7 @@ pub(super) enum Format {
 }
 
 /// Writes to standard output.
-pub(super) struct Printer {
+pub(crate) struct Printer {
     pub format: Format,
     hex: bool,
     /// Whether control characters must be escaped: a terminal would obey those that other clients put into keys and
@@ -216,7 +216,7 @@ impl Printer {
         writeln!(out)
     }
 
-    fn write_header_fields(
+    pub fn write_header_fields(
         &self,
         out: &mut dyn Write,
         header: Option<&ResponseHeader>,
@@ -271,7 +271,9 @@ impl Printer {
 }
 
 /// Writes to standard output. A command whose output is lost, as on a full disk, must not report success.
-fn print(write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> Result<(), CommandError> {
+pub(crate) fn print(
+    write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> Result<(), CommandError> {
     let mut out = BufWriter::new(io::stdout().lock());
     write(&mut out).and_then(|()| out.flush()).map_err(|error| {
         let code = match error.kind() {
@@ -290,7 +292,7 @@ pub(super) fn event_type(event: &Event) -> &'static str {
 }
 
 /// Quotes and escapes bytes as Go's `%q` does.
-pub(super) fn quote(bytes: &[u8]) -> String {
+pub(crate) fn quote(bytes: &[u8]) -> String {
     format!("\"{}\"", escape(bytes, is_plain_in_quotes))
 }
 

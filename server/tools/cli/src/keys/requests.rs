@@ -20,7 +20,7 @@ use super::output::quote;
 /// The key `\0`. As the start of a range it is the smallest key; as the end it means that the range has no end.
 const NUL_KEY: Bytes = Bytes::from_static(&[0]);
 
-pub(super) fn bad_arguments<T>(problem: impl Into<String>) -> Result<T, CommandError> {
+pub(crate) fn bad_arguments<T>(problem: impl Into<String>) -> Result<T, CommandError> {
     Err(CommandError::new(BAD_ARGUMENTS, problem.into()))
 }
 
@@ -30,7 +30,7 @@ fn unsupported_flag_value<T>(problem: String) -> Result<T, CommandError> {
 }
 
 /// The `key` and `range_end` of a request, from its arguments and the flags `--prefix` and `--from-key`.
-fn key_range(
+pub(crate) fn key_range(
     command: &str,
     arguments: &[Bytes],
     prefix: bool,
@@ -57,7 +57,7 @@ fn key_range(
 }
 
 /// Builds the request of `get`.
-pub(super) fn range(arguments: &[Bytes], flags: &GetFlags) -> Result<RangeRequest, CommandError> {
+pub(crate) fn range(arguments: &[Bytes], flags: &GetFlags) -> Result<RangeRequest, CommandError> {
     let (key, range_end) = key_range("get", arguments, flags.prefix, flags.from_key)?;
     if flags.keys_only && flags.count_only {
         return bad_arguments(
@@ -120,7 +120,7 @@ pub(super) fn range(arguments: &[Bytes], flags: &GetFlags) -> Result<RangeReques
 
 const PUT_USAGE_ERROR: &str = "put command needs 1 argument and input from stdin or 2 arguments";
 
-pub(super) fn put(arguments: &[Bytes], flags: &PutFlags) -> Result<PutRequest, CommandError> {
+pub(crate) fn put(arguments: &[Bytes], flags: &PutFlags) -> Result<PutRequest, CommandError> {
     let Ok(lease) = i64::from_str_radix(&flags.lease, 16) else {
         return bad_arguments(format!(
             "bad lease ID {:?}: give it in hexadecimal",
@@ -172,7 +172,7 @@ fn read_value_from_stdin() -> Result<Bytes, CommandError> {
     }
 }
 
-pub(super) fn delete(
+pub(crate) fn delete(
     arguments: &[Bytes],
     flags: &DelFlags,
 ) -> Result<DeleteRangeRequest, CommandError> {

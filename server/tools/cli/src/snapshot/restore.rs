@@ -48,7 +48,7 @@ pub(super) async fn restore(file: &Path, settings: SnapshotRestore) -> Result<()
     let data_dir = target.data_dir.clone();
     let mut restoring = spawn_blocking(move || -> anyhow::Result<_> {
         let rows = InterruptibleSnapshot {
-            snapshot: open_checked(&path, skip_hash_check)?,
+            snapshot: open_checked(&path, &target.data_dir, skip_hash_check)?,
             stop: stop_for_thread,
         };
         Ok(snapshot::restore_rows(
@@ -113,8 +113,13 @@ async fn initial_members(member: &Config) -> anyhow::Result<InitialCluster> {
 }
 
 /// Opens a snapshot and verifies its checksum. With `skip_hash_check`, checks its pages instead.
-fn open_checked(path: &Path, skip_hash_check: bool) -> anyhow::Result<Snapshot> {
-    let snapshot = Snapshot::open(path)?;
+fn open_checked(path: &Path, data_dir: &Path, skip_hash_check: bool) -> anyhow::Result<Snapshot> {
+    // The folder for temporary files is often small, and read-only in a container.
+    let scratch = data_dir
+        .ancestors()
+        .find(|folder| folder.is_dir())
+        .unwrap_or(Path::new("."));
+    let snapshot = Snapshot::open_with_scratch(path, scratch)?;
     if skip_hash_check {
         snapshot.check_pages()?
     } else {

@@ -6,11 +6,13 @@ use process::command::{BAD_FEATURE, CommandError};
 use serde_json::json;
 use snapshot::{Snapshot, Status};
 
+use crate::table;
+
 /// Prints the status of the snapshot `file` in the format that `--write-out` names.
 pub(super) fn print(file: &Path, write_out: &str) -> Result<(), CommandError> {
     let format_status: fn(&Status) -> String = match write_out {
         "simple" => |status| status_cells(status).join(", ") + "\n",
-        "table" => format_table,
+        "table" => |status| table::format_boxed(&HEADER, &[status_cells(status).into()]),
         "json" => to_json,
         "fields" => format_fields,
         "protobuf" => {
@@ -39,40 +41,6 @@ fn status_cells(status: &Status) -> [String; 5] {
     ]
 }
 
-fn format_table(status: &Status) -> String {
-    let row = status_cells(status);
-    let widths: Vec<usize> = HEADER
-        .iter()
-        .zip(&row)
-        .map(|(name, value)| name.len().max(value.len()))
-        .collect();
-    let border = |left: &str, between: &str, right: &str| {
-        // Each cell is padded with one space on either side.
-        let segments: Vec<String> = widths.iter().map(|width| "─".repeat(width + 2)).collect();
-        format!("{left}{}{right}\n", segments.join(between))
-    };
-
-    let names: Vec<String> = HEADER
-        .iter()
-        .zip(&widths)
-        .map(|(name, width)| format!("{name:^width$}"))
-        .collect();
-    let values: Vec<String> = row
-        .iter()
-        .zip(&widths)
-        .map(|(value, width)| format!("{value:>width$}"))
-        .collect();
-
-    [
-        border("┌", "┬", "┐"),
-        format!("│ {} │\n", names.join(" │ ")),
-        border("├", "┼", "┤"),
-        format!("│ {} │\n", values.join(" │ ")),
-        border("└", "┴", "┘"),
-    ]
-    .concat()
-}
-
 fn to_json(status: &Status) -> String {
     // The JSON is written by hand, so that the fields are in etcdutl's order.
     format!(
@@ -97,7 +65,7 @@ fn format_fields(status: &Status) -> String {
 }
 
 /// A size as etcd's tools print it: powers of 1000, and one decimal below 10.
-pub(super) fn format_size(bytes: u64) -> String {
+pub(crate) fn format_size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
     if bytes < 10 {
         return format!("{bytes} B");

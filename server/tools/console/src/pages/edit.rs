@@ -1,10 +1,12 @@
 //! Creates, edits and deletes a key. Each write is a compare-and-swap on the revision that the form was made from.
 
+use std::sync::Arc;
+
 use anyhow::{Result, ensure};
 use axum::http::StatusCode;
 use bytes::Bytes;
 use inspect::{
-    Span, Writable,
+    Span, State, Writable,
     text::{escape, escape_lines},
     value::{self, Secrets, Shown},
 };
@@ -17,12 +19,13 @@ use proto::{
     },
     mvccpb::KeyValue,
 };
+use similar::TextMerge;
 
 use super::history::patch;
 use crate::{
     App,
     frame::Page,
-    params::Link,
+    params::{Link, Params},
     respond::{Outcome, Request},
     widgets,
 };
@@ -46,7 +49,7 @@ pub(crate) async fn page(Request { app, query, .. }: Request) -> Result<Page> {
         Span::Prefix(_) => None,
     };
     let text = current.as_ref().map_or(Some(""), as_text);
-    Ok(form(&span, current.as_ref(), text, Markup::default()))
+    Ok(form(&app, &span, current.as_ref(), text, Markup::default()))
 }
 
 async fn read(app: &App, key: &Bytes) -> Result<Option<KeyValue>> {
@@ -56,14 +59,47 @@ async fn read(app: &App, key: &Bytes) -> Result<Option<KeyValue>> {
         .await
 }
 
-fn form(span: &Span, current: Option<&KeyValue>, text: Option<&str>, notice: Markup) -> Page {
+/// A later console on the same port gets the cookie of an old tab, and may show another cluster.
+fn check_console(app: &App, query: &Params) -> Result<()> {
+    ensure!(
+        query.number("console")?.is_none_or(|id| id == app.id),
+        "nothing was changed: this form is of an earlier console, which may have shown another cluster. Go back, copy your text, and reload the page"
+    );
+    Ok(())
+}
+
+/// What is wrong with a text that replaces a JSON object or array, or begins like one.
+fn find_json_error(before: Option<&str>, text: &str) -> Option<serde_json::Error> {
+    let parse = serde_json::from_str::<serde_json::Value>;
+    let is_meant = before.unwrap_or(text).trim_start().starts_with(['{', '['])
+        && before.is_none_or(|before| parse(before).is_ok());
+    parse(text).err().filter(|_| is_meant)
+}
+
+/// The person's changes of `base`, made to the present value. `None` if another client has changed the same lines.
+fn merge(base: Option<&str>, text: &str, current: Option<&KeyValue>) -> Option<String> {
+    let merged = TextMerge::from_lines(base?, text, as_text(current?)?);
+    (!merged.is_conflicted()).then(|| merged.to_string())
+}
+
+fn form(
+    app: &App,
+    span: &Span,
+    current: Option<&KeyValue>,
+    text: Option<&str>,
+    notice: Markup,
+) -> Page {
     let revision = current.map_or(0, |kv| kv.mod_revision);
-    let action = |path| Link::to_span(path, span).with_number("revision", Some(revision));
+    let action = |path| {
+        Link::to_span(path, span)
+            .with_number("revision", Some(revision))
+            .with_number("console", Some(app.id))
+    };
     let back = if current.is_some() { "/key" } else { "/keys" };
     let body = html! {
         (notice)
         @if let Some(text) = text {
-            form.card.stack method="post" action=(action("/edit")) {
+            form #edit.card.stack method="post" action=(action("/edit")) {
                 @if let Span::Prefix(prefix) = span {
                     label { "Name" @if !prefix.is_empty() { ", after " (widgets::name(prefix)) } input name="name" required autofocus; }
                 }
@@ -100,16 +136,48 @@ pub(crate) async fn save(
         form: fields,
     }: Request,
 ) -> Result<Outcome> {
+    check_console(&app, &query)?;
     let key: Bytes = [query.span().name().clone(), fields.bytes("name")]
         .concat()
         .into();
     ensure!(!key.is_empty(), "the key has no name");
     let revision = query.number("revision")?.unwrap_or(0);
     // A browser sends each line break as CR LF.
-    let text = fields
+    let mut text = fields
         .text("value")
         .unwrap_or_default()
         .replace("\r\n", "\n");
+    let span = Span::Key(key.clone());
+
+    // After a compaction, the version of the form is left only if it is still the newest.
+    let earlier = State {
+        store: Arc::new(app.options.cluster.clone()),
+        revision,
+    };
+    let shown = match earlier.get(&key).await {
+        Ok(found) => found,
+        Err(_) => read(&app, &key).await.unwrap_or_default(),
+    };
+    let shown = shown.filter(|kv| kv.mod_revision == revision);
+    let base = shown.as_ref().and_then(as_text);
+    if base == Some(&text) {
+        return Ok(Outcome::GoTo(Link::to_span("/key", &span)));
+    }
+    let unchanged = (revision != 0).then(|| KeyValue {
+        mod_revision: revision,
+        ..KeyValue::default()
+    });
+    if let Some(error) = find_json_error(base, &text).filter(|_| !fields.has("anyway")) {
+        let notice = html! {
+            p.notice.warning { strong { "Not saved: this is not valid JSON: " } (error) "." }
+            label.choice { input type="checkbox" name="anyway" value="1" form="edit"; "Save it all the same" }
+        };
+        return Ok(Outcome::Show(
+            StatusCode::UNPROCESSABLE_ENTITY,
+            form(&app, &span, unchanged.as_ref(), Some(&text), notice),
+        ));
+    }
+
     let put = request_op::Request::RequestPut(PutRequest {
         key: key.clone(),
         value: text.clone().into(),
@@ -117,7 +185,6 @@ pub(crate) async fn save(
         ..PutRequest::default()
     });
     let written = write_if_unchanged(&app, &key, revision, put).await;
-    let span = Span::Key(key.clone());
 
     // After any failure, the form comes back with the user's text.
     let (status, current, notice) = match written {
@@ -127,6 +194,7 @@ pub(crate) async fn save(
             return Ok(Outcome::GoTo(Link::to_span("/key", &span)));
         }
         Ok(Some(Conflict(current))) => {
+            text = merge(base, &text, current.as_ref()).unwrap_or(text);
             let values = [
                 current.as_ref().map(|kv| &kv.value[..]),
                 Some(text.as_bytes()),
@@ -140,21 +208,16 @@ pub(crate) async fn save(
             };
             (StatusCode::CONFLICT, current, notice)
         }
-        Err(error) => {
-            let unchanged = (revision != 0).then(|| KeyValue {
-                mod_revision: revision,
-                ..KeyValue::default()
-            });
-            (StatusCode::BAD_GATEWAY, unchanged, widgets::error(&error))
-        }
+        Err(error) => (StatusCode::BAD_GATEWAY, unchanged, widgets::error(&error)),
     };
     Ok(Outcome::Show(
         status,
-        form(&span, current.as_ref(), Some(&text), notice),
+        form(&app, &span, current.as_ref(), Some(&text), notice),
     ))
 }
 
 pub(crate) async fn delete(Request { app, query, .. }: Request) -> Result<Outcome> {
+    check_console(&app, &query)?;
     let key = query.bytes("key");
     let delete = request_op::Request::RequestDeleteRange(DeleteRangeRequest {
         key: key.clone(),
@@ -169,7 +232,7 @@ pub(crate) async fn delete(Request { app, query, .. }: Request) -> Result<Outcom
     let notice = html! { p.notice.warning { strong { "Not deleted: another client has changed this key." } } };
     Ok(Outcome::Show(
         StatusCode::CONFLICT,
-        form(&span, Some(&current), as_text(&current), notice),
+        form(&app, &span, Some(&current), as_text(&current), notice),
     ))
 }
 

@@ -1,18 +1,21 @@
 //! The changes of a key or a prefix, the newest first, each with its difference.
 
 use std::{
+    collections::VecDeque,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result};
+use bytes::Bytes;
 use inspect::{
-    Change, Coverage, Newest, Point, Query, Source, Span, Store,
+    Change, Coverage, Point, Query, Source, Span, Store,
     text::{count, escape},
     value::{self, Secrets},
 };
 use maud::{Markup, html};
 
+use super::undo;
 use crate::{App, frame::Page, params::Link, respond::Request, widgets};
 
 const PAGE_CHANGES: usize = 30;
@@ -24,6 +27,70 @@ const FIRST_WINDOW: i64 = 128;
 const WINDOW_GROWTH: i64 = 16;
 /// The window stops growing after this time.
 const SEARCH_TIME: Duration = Duration::from_millis(500);
+
+/// Which changes a page shows.
+#[derive(Clone, Copy)]
+struct Selection {
+    up_to: Option<i64>,
+    only_deleted: bool,
+    /// If set, it has only the revision `up_to`, without this many of its first changes.
+    skip: Option<usize>,
+}
+
+/// The changes of one revision.
+struct Revision {
+    number: i64,
+    count: usize,
+    shown: Vec<Change>,
+    /// The longest prefix of all its keys, also of those that are not shown.
+    common: Bytes,
+}
+
+/// The newest revisions of a search. None is split.
+#[derive(Default)]
+struct Newest {
+    revisions: VecDeque<Revision>,
+    has_omitted: bool,
+}
+
+impl Newest {
+    fn push(&mut self, change: Change, skip: Option<usize>) {
+        let current = self
+            .revisions
+            .pop_back_if(|last| last.number == change.revision);
+        let mut revision = current.unwrap_or_else(|| Revision {
+            number: change.revision,
+            count: 0,
+            shown: Vec::new(),
+            common: change.key.clone(),
+        });
+        revision.common.truncate(
+            revision
+                .common
+                .iter()
+                .zip(&change.key)
+                .take_while(|(a, b)| a == b)
+                .count(),
+        );
+        let positions = skip.map_or(0..CHANGES_PER_REVISION, |skip| skip..skip + PAGE_CHANGES);
+        revision
+            .shown
+            .extend(positions.contains(&revision.count).then_some(change));
+        revision.count += 1;
+        self.revisions.push_back(revision);
+
+        if self
+            .revisions
+            .iter()
+            .map(|revision| revision.shown.len())
+            .sum::<usize>()
+            > PAGE_CHANGES
+        {
+            self.revisions.pop_front();
+            self.has_omitted = true;
+        }
+    }
+}
 
 /// What a search has found.
 struct Found {
@@ -37,10 +104,18 @@ pub(crate) async fn page(Request { app, query, .. }: Request) -> Result<Page> {
     let span = query.span();
     let up_to = query.number("to")?;
     let (uses_archive, only_deleted) = (query.has("archive"), query.has("deleted"));
+    let skip = up_to
+        .and(query.number("skip")?)
+        .map(|skip| skip.max(0) as usize);
+    let selection = Selection {
+        up_to,
+        only_deleted,
+        skip,
+    };
     let found = if uses_archive {
-        search_archive(&app, &span, up_to, only_deleted).await?
+        search_archive(&app, &span, selection).await?
     } else {
-        search_cluster(&app, &span, up_to, only_deleted).await?
+        search_cluster(&app, &span, selection).await?
     };
 
     let link = |archive, deleted| {
@@ -50,9 +125,9 @@ pub(crate) async fn page(Request { app, query, .. }: Request) -> Result<Page> {
     };
     let this_link = link(uses_archive, only_deleted);
     let secrets = Secrets::shown_if(query.has("secrets"));
-    let changes = Vec::from(found.newest.changes);
-    let older = match changes.first() {
-        Some(oldest) if found.newest.omitted > 0 => Some(oldest.revision - 1),
+    let revisions = found.newest.revisions;
+    let older = match revisions.front() {
+        Some(oldest) if found.newest.has_omitted || skip.is_some() => Some(oldest.number - 1),
         _ => found.has_older.then_some(found.coverage.first_revision - 1),
     };
 
@@ -65,16 +140,14 @@ pub(crate) async fn page(Request { app, query, .. }: Request) -> Result<Page> {
                     @if uses_archive { "Read the cluster" } @else { "Read the archive, with times and users" }
                 }
             } @else { span.note { "Times and users are in the archive: start the console with --archive." } }
-            @if changes.iter().any(|change| has_hidden_values(change, secrets)) {
-                a.button href=(this_link.clone().with_number("to", up_to).with_flag("secrets", true)) { "Show the values of Secrets" }
+            @if revisions.iter().flat_map(|revision| &revision.shown).any(|change| has_hidden_values(change, secrets)) {
+                a.button href=(this_link.clone().with_number("to", up_to).with("skip", query.bytes("skip")).with_flag("secrets", true)) { "Show the values of Secrets" }
             }
         }
-        @if changes.is_empty() {
+        @if revisions.is_empty() {
             div.card { (widgets::empty(if only_deleted { "No deletions found" } else { "No changes found" }, Markup::default())) }
         }
-        @for (index, group) in changes.chunk_by(|a, b| a.revision == b.revision).enumerate().collect::<Vec<_>>().into_iter().rev() {
-            (revision_card(group, index == 0 && found.newest.omitted > 0, &span, secrets))
-        }
+        @for revision in revisions.iter().rev() { (revision_card(revision, skip, &this_link, &span, secrets)) }
         div.pager {
             span.note { "Searched revisions " (found.coverage.first_revision) " to " (found.coverage.last_revision) }
             @if up_to.is_some() { a href=(this_link) { "Newest changes" } }
@@ -86,11 +159,15 @@ pub(crate) async fn page(Request { app, query, .. }: Request) -> Result<Page> {
     Ok(page.with_heading(widgets::breadcrumbs("/keys", "Keys", &span)))
 }
 
-async fn search(source: &Source, query: &Query, only_deleted: bool) -> Result<(Newest, Coverage)> {
-    let mut newest = Newest::new(PAGE_CHANGES);
+async fn search(
+    source: &Source,
+    query: &Query,
+    selection: Selection,
+) -> Result<(Newest, Coverage)> {
+    let mut newest = Newest::default();
     let mut visit = |change: Change| {
-        if !only_deleted || change.after.is_none() {
-            newest.push(change);
+        if !selection.only_deleted || change.after.is_none() {
+            newest.push(change, selection.skip);
         }
         Ok(())
     };
@@ -101,8 +178,7 @@ async fn search(source: &Source, query: &Query, only_deleted: bool) -> Result<(N
 async fn search_archive(
     app: &App,
     span: &Span,
-    up_to: Option<i64>,
-    only_deleted: bool,
+    selection @ Selection { up_to, skip, .. }: Selection,
 ) -> Result<Found> {
     let archive = app
         .options
@@ -111,11 +187,13 @@ async fn search_archive(
         .context("the console was started without --archive")?;
     let query = Query {
         span: span.clone(),
-        after: None,
+        after: skip
+            .and(up_to)
+            .map(|revision| Point::Revision(revision.saturating_sub(1))),
         up_to: up_to.map_or(Point::Newest, Point::Revision),
     };
     let _permit = app.replay_permit.acquire().await?;
-    let (newest, coverage) = search(&Source::Archive(archive), &query, only_deleted).await?;
+    let (newest, coverage) = search(&Source::Archive(archive), &query, selection).await?;
     Ok(Found {
         newest,
         coverage,
@@ -126,8 +204,7 @@ async fn search_archive(
 async fn search_cluster(
     app: &App,
     span: &Span,
-    up_to: Option<i64>,
-    only_deleted: bool,
+    selection @ Selection { up_to, skip, .. }: Selection,
 ) -> Result<Found> {
     let began = Instant::now();
     let cluster = &app.options.cluster;
@@ -135,7 +212,7 @@ async fn search_cluster(
     let last = up_to.unwrap_or(newest_revision).max(oldest);
     let source = Source::Store(Arc::new(cluster.clone()));
 
-    let mut window = FIRST_WINDOW;
+    let mut window = if skip.is_some() { 1 } else { FIRST_WINDOW };
     loop {
         let after = Some(last - window).filter(|after| *after > oldest);
         let query = Query {
@@ -143,8 +220,9 @@ async fn search_cluster(
             after: after.map(Point::Revision),
             up_to: Point::Revision(last),
         };
-        let (newest, coverage) = search(&source, &query, only_deleted).await?;
-        if after.is_none() || newest.omitted > 0 || began.elapsed() > SEARCH_TIME {
+        let (newest, coverage) = search(&source, &query, selection).await?;
+        if after.is_none() || skip.is_some() || newest.has_omitted || began.elapsed() > SEARCH_TIME
+        {
             return Ok(Found {
                 newest,
                 coverage,
@@ -160,16 +238,30 @@ fn has_hidden_values(change: &Change, secrets: Secrets) -> bool {
     value.is_some_and(|value| value::Shown::new(&change.key, value, secrets).is_hidden)
 }
 
-/// The changes of one revision. `may_have_more` says that earlier ones of it may have been dropped.
-fn revision_card(changes: &[Change], may_have_more: bool, span: &Span, secrets: Secrets) -> Markup {
-    let first = &changes[0];
-    let unshown = changes.len().saturating_sub(CHANGES_PER_REVISION);
-    // An undo of the whole store is not offered, so from there it covers the folder of the change.
+fn revision_card(
+    revision: &Revision,
+    skip: Option<usize>,
+    page: &Link,
+    span: &Span,
+    secrets: Secrets,
+) -> Markup {
+    let Some(first) = revision.shown.first() else {
+        return Markup::default();
+    };
+    let passed = skip.unwrap_or(0) + revision.shown.len();
+    let unshown = revision.count - passed;
+    let rest = page
+        .clone()
+        .with_number("to", Some(revision.number))
+        .with("skip", passed.to_string());
+    // From the history of the whole store, an undo covers only the innermost folder with all keys of the revision.
     let undone = match span {
-        Span::Prefix(prefix) if prefix.is_empty() && changes.len() == 1 => {
+        Span::Prefix(prefix) if prefix.is_empty() && revision.count == 1 => {
             Span::Key(first.key.clone())
         }
-        Span::Prefix(prefix) if prefix.is_empty() => Span::Prefix(common_folder(changes)),
+        Span::Prefix(prefix) if prefix.is_empty() => Span::Prefix(revision.common.slice_ref(
+            proto::keys::folder_at_depth(&revision.common, 0, usize::MAX),
+        )),
         _ => span.clone(),
     };
     html! {
@@ -178,26 +270,17 @@ fn revision_card(changes: &[Change], may_have_more: bool, span: &Span, secrets: 
                 h2 { "Revision " (first.revision) }
                 @if let Some(time) = first.time { span.note { (widgets::format_time(time)) } }
                 @if let Some(user) = &first.user { span.note { "by " (widgets::name(user.as_bytes())) } }
-                a href=(Link::to_span("/undo", &undone).with_number("to", Some(first.revision - 1))) { "Undo to before this" }
+                a href=(undo::link_to(&undone).with_number("to", Some(first.revision - 1))) { "Undo to before this" }
             }
-            @for change in changes.iter().take(CHANGES_PER_REVISION) {
+            @for change in &revision.shown {
                 p.change { (widgets::change_badge(change.kind)) (widgets::key_link(&change.key, 0)) }
                 (patch(&value::patch(&change.key, [change.before.as_deref(), change.after.as_deref()], secrets)))
             }
             @if unshown > 0 {
-                p.change.note { "… and " @if may_have_more { "at least " } (count(unshown as u64, "more key")) " in this revision" }
+                p.change.note { "… and " a href=(rest) { (count(unshown as u64, "more key")) } " in this revision" }
             }
         }
     }
-}
-
-/// The innermost folder that has the keys of all changes.
-fn common_folder(changes: &[Change]) -> bytes::Bytes {
-    let first = &changes[0].key;
-    let folders = proto::keys::folders(first, 0);
-    let common =
-        folders.take_while(|folder| changes.iter().all(|change| change.key.starts_with(folder)));
-    first.slice(..common.last().map_or(0, <[u8]>::len))
 }
 
 pub(crate) fn patch(lines: &[String]) -> Markup {

@@ -22,12 +22,19 @@ pub(crate) async fn page(Request { app, query, .. }: Request) -> Result<Page> {
     let span = Span::Key(key.clone());
     let revision = query.number("revision")?;
     let current_link = Link::to_span("/key", &span);
+    let present = app.state(&span, None).await?;
+    let opened_at = present.revision;
     let to_page = |content: Markup| {
-        let body = html! { (widgets::tabs(&span, "/key")) div.columns { div.stack { (content) } (keys::live_card(&span)) } };
+        let body = html! { (widgets::tabs(&span, "/key")) div.columns { div.stack { (content) } (keys::live_card(&span, opened_at)) } };
         Page::new(escape(&key), body).with_heading(widgets::breadcrumbs("/keys", "Keys", &span))
     };
 
-    let Some(kv) = app.state(&span, revision).await?.get(&key).await? else {
+    let state = if revision.is_some() {
+        app.state(&span, revision).await?
+    } else {
+        present
+    };
+    let Some(kv) = state.get(&key).await? else {
         let advice = html! { "If it was deleted, " a href=(Link::to_span("/history", &span)) { "its history" } " has its last value." };
         return Ok(to_page(
             html! { div.card { (widgets::empty("This key does not exist", advice)) } },

@@ -2,14 +2,14 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use bytes::Bytes;
 use futures::{
     StreamExt, TryStreamExt,
     stream::{self, BoxStream},
 };
 use inspect::{
-    Change, ChangeKind, Level, Row, Span, State,
+    Change, ChangeKind, Level, Row, Span, State, Store,
     text::{count, escape, number, size},
 };
 use maud::{Markup, html};
@@ -27,6 +27,8 @@ const PAGE_ROWS: usize = 100;
 /// After this time, a search shows what it has found, and a link to continue.
 const SEARCH_TIME: Duration = Duration::from_secs(2);
 const LIVE_ROWS: usize = 12;
+/// A page that connects again reads at most this many revisions of the past, which slow an etcd down.
+const MAX_MISSED_REVISIONS: i64 = 20_000;
 const LIVE_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) async fn page(Request { app, query, .. }: Request) -> Result<Page> {
@@ -51,7 +53,7 @@ pub(crate) async fn page(Request { app, query, .. }: Request) -> Result<Page> {
                 }
                 section.card.flush aria-label="Keys" { (list) }
             }
-            (live_card(&span))
+            (live_card(&span, state.revision))
         }
     };
     let actions = html! {
@@ -159,12 +161,12 @@ async fn search_results(
     })
 }
 
-/// The changes of a key or a prefix since the page was opened.
-pub(crate) fn live_card(span: &Span) -> Markup {
+/// The changes of a key or a prefix since the revision at which the page was opened. The script connects again after a pause.
+pub(crate) fn live_card(span: &Span, opened_at: i64) -> Markup {
     widgets::card(
         "Live changes",
         widgets::live(
-            Link::to_span("/live/changes", span),
+            Link::to_span("/live/changes", span).with_number("after", Some(opened_at)),
             widgets::waiting("Connecting…"),
         ),
     )
@@ -173,12 +175,26 @@ pub(crate) fn live_card(span: &Span) -> Markup {
 pub(crate) fn live(Request { app, query, .. }: Request) -> Updates {
     let open = async move {
         let span = query.span();
-        let feed = Feed {
-            batches: app.options.cluster.follow(&span).await?,
+        let cluster = &app.options.cluster;
+        let (oldest, newest) = cluster.revisions(&span).await?.into_inner();
+        let opened_at = query.number("after")?.unwrap_or(newest);
+        ensure!(
+            opened_at <= newest,
+            "this page is of another cluster, or from before a restore; reload it"
+        );
+        let start = opened_at.max(oldest).max(newest - MAX_MISSED_REVISIONS);
+        let mut feed = Feed {
+            batches: cluster.follow(&span, Some(newest)).await?,
             skip: proto::keys::folder_at_depth(span.name(), 0, usize::MAX).len(),
             newest: VecDeque::new(),
             total: 0,
+            late_start: (start > opened_at).then_some(start),
         };
+        let mut missed = cluster.events(&span, start + 1..=newest);
+        while let Some(events) = missed.try_next().await? {
+            feed.add(events);
+        }
+
         let first = stream::iter([Ok(feed.render())]);
         anyhow::Ok(first.chain(stream::try_unfold(feed, Feed::next)))
     };
@@ -189,9 +205,11 @@ struct Feed {
     batches: BoxStream<'static, Result<Vec<Event>>>,
     /// The length of the folder that all keys share.
     skip: usize,
-    /// The newest first.
-    newest: VecDeque<(i64, ChangeKind, Bytes)>,
+    /// For each revision, the newest first: its first change, and the number of its other ones.
+    newest: VecDeque<(i64, ChangeKind, Bytes, u64)>,
     total: u64,
+    /// The revision after which it counts, if the page is older.
+    late_start: Option<i64>,
 }
 
 impl Feed {
@@ -212,26 +230,36 @@ impl Feed {
 
     fn add(&mut self, events: Vec<Event>) {
         self.total += events.len() as u64;
-        let older = events.len().saturating_sub(LIVE_ROWS);
-        for change in events.into_iter().skip(older).map(Change::from) {
-            self.newest.push_front((
-                change.revision,
-                change.kind,
-                Bytes::copy_from_slice(&change.key),
-            ));
+        for change in events.into_iter().map(Change::from) {
+            match self.newest.front_mut() {
+                Some((revision, .., others)) if *revision == change.revision => *others += 1,
+                _ => self.newest.push_front((
+                    change.revision,
+                    change.kind,
+                    Bytes::copy_from_slice(&change.key),
+                    0,
+                )),
+            }
+            self.newest.truncate(LIVE_ROWS);
         }
-        self.newest.truncate(LIVE_ROWS);
     }
 
     fn render(&self) -> Markup {
+        let since = self
+            .late_start
+            .map_or("since you opened this page".to_owned(), |revision| {
+                format!("since revision {revision}")
+            });
         html! {
-            @if self.total == 0 { p.note { "Watching. Nothing has changed since you opened this page." } } @else {
+            @if self.late_start.is_some() { p.notice.warning { "Earlier changes may be missing. Reload the page." } }
+            @if self.total == 0 { p.note { "Watching. Nothing has changed " (since) "." } } @else {
                 ul.feed {
-                    @for (revision, kind, key) in &self.newest {
+                    @for (revision, kind, key, others) in &self.newest {
                         li { (widgets::change_badge(*kind)) (widgets::key_link(key, self.skip)) span.note { (revision) } }
+                        @if *others > 0 { li.note { "… and " (count(*others, "more key")) " in this revision" } }
                     }
                 }
-                p.note { (number(self.total)) " since you opened this page" }
+                p.note { (number(self.total)) " " (since) }
             }
         }
     }

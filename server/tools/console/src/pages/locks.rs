@@ -1,22 +1,28 @@
 //! Locks, elections and the claims of agents, with their holders, waiters and remaining time. They are found through
-//! the leases, so the number of other keys does not matter.
+//! the leases, so the number of other keys does not matter. A user that may not list those gets a search of its own keys.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
-use inspect::{Cluster, Store, text::count, value::preview};
+use inspect::{Cluster, Store, if_permitted, value::preview};
 use maud::{Markup, html};
 use proto::{
+    authpb::permission::Type,
     etcdserverpb::{
-        LeaseLeasesRequest, LeaseTimeToLiveRequest, RangeRequest, lease_client::LeaseClient,
+        AuthRoleGetRequest, AuthUserGetRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest,
+        RangeRequest, auth_client::AuthClient, lease_client::LeaseClient,
     },
     mvccpb::KeyValue,
 };
 
 use crate::{
-    frame::Page,
+    App,
+    frame::{Page, Section},
     params::Link,
     respond::{Request, Updates, repeat},
     widgets,
@@ -27,6 +33,8 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const MAX_LEASES: usize = 2000;
 /// Maximum number of locks and claims that are read of one lease.
 const MAX_KEYS_OF_LEASE: usize = 100;
+/// Maximum number of keys whose names a search reads.
+const MAX_SEARCHED_KEYS: i64 = 20_000;
 const CONCURRENT_CALLS: usize = 8;
 const SHOWN_ROWS: usize = 200;
 const SHOWN_WAITERS: usize = 5;
@@ -38,11 +46,11 @@ struct Held {
     granted_seconds: i64,
 }
 
-pub(crate) async fn page(_: Request) -> Result<Page> {
+pub(crate) async fn page(Request { query, .. }: Request) -> Result<Page> {
     let waiting = html! { div.card { (widgets::waiting("Reading the leases…")) } };
     Ok(Page::new(
         "Locks and claims",
-        widgets::live(Link::to("/live/locks"), waiting),
+        html! { (widgets::prefix_form(Section::Locks)) (widgets::live(Link::to_span("/live/locks", &query.span()), waiting)) },
     ))
 }
 
@@ -50,8 +58,8 @@ pub(crate) fn live(request: Request) -> Updates {
     repeat(request, INTERVAL, render)
 }
 
-async fn render(Request { app, .. }: Request) -> Result<Markup> {
-    let cluster = &app.options.cluster;
+/// The locks and claims of all leases, and whether some are left out.
+async fn read_all_leases(cluster: &Cluster) -> Result<(Vec<Held>, bool)> {
     let list = cluster.call(LeaseLeasesRequest {}, |channel, request| async {
         let mut client =
             LeaseClient::new(channel).max_decoding_message_size(client::MAX_MESSAGE_BYTES);
@@ -61,11 +69,102 @@ async fn render(Request { app, .. }: Request) -> Result<Markup> {
     let lease_count = leases.len();
     let lookups = stream::iter(leases)
         .take(MAX_LEASES)
-        .map(|lease| read_lease(cluster, lease.id));
+        .map(|lease| read_lease(cluster, lease.id, None));
     let keys: Vec<Held> = lookups
         .buffer_unordered(CONCURRENT_CALLS)
         .try_concat()
         .await?;
+    Ok((keys, lease_count > MAX_LEASES))
+}
+
+/// The ranges that the roles of the console's user cover.
+async fn own_ranges(app: &App) -> Result<BTreeSet<(Bytes, Bytes)>> {
+    let cluster = &app.options.cluster;
+    let name = app
+        .options
+        .user
+        .clone()
+        .context("your user may not list all leases; enter a prefix that your roles cover")?;
+    let user = cluster.call(AuthUserGetRequest { name }, |channel, request| async {
+        AuthClient::new(channel).user_get(request).await
+    });
+    let mut ranges = BTreeSet::new();
+    for role in user.await?.roles {
+        let role = cluster.call(AuthRoleGetRequest { role }, |channel, request| async {
+            AuthClient::new(channel).role_get(request).await
+        });
+        let readable = role
+            .await?
+            .perm
+            .into_iter()
+            .filter(|permission| permission.perm_type() != Type::Write);
+        ranges.extend(readable.map(|permission| (permission.key, permission.range_end)));
+    }
+    Ok(ranges)
+}
+
+/// Like [`read_all_leases`], by the names of the keys in these ranges.
+async fn search(cluster: &Cluster, ranges: BTreeSet<(Bytes, Bytes)>) -> Result<(Vec<Held>, bool)> {
+    let (mut candidates, mut is_partial) = (BTreeSet::new(), false);
+    for (key, range_end) in ranges {
+        let page = cluster
+            .range(RangeRequest {
+                key,
+                range_end,
+                limit: MAX_SEARCHED_KEYS,
+                keys_only: true,
+                ..RangeRequest::default()
+            })
+            .await?;
+        is_partial |= page.more;
+        let ends_like_lease = |key: &Bytes| {
+            key.rsplit(|byte| *byte == b'/')
+                .next()
+                .is_some_and(|last| last.iter().all(u8::is_ascii_hexdigit))
+        };
+        candidates.extend(
+            page.kvs
+                .into_iter()
+                .map(|kv| kv.key)
+                .filter(|key| ends_like_lease(key) || is_claim(key)),
+        );
+    }
+
+    is_partial |= candidates.len() > MAX_LEASES;
+    let lookups = stream::iter(candidates)
+        .take(MAX_LEASES)
+        .map(|key| async move {
+            match cluster
+                .range(RangeRequest {
+                    key,
+                    ..RangeRequest::default()
+                })
+                .await?
+                .kvs
+                .pop()
+            {
+                Some(kv) if kv.lease != 0 => read_lease(cluster, kv.lease, Some(kv.key)).await,
+                _ => Ok(Vec::new()),
+            }
+        });
+    Ok((
+        lookups
+            .buffer_unordered(CONCURRENT_CALLS)
+            .try_concat()
+            .await?,
+        is_partial,
+    ))
+}
+
+async fn render(Request { app, query, .. }: Request) -> Result<Markup> {
+    let (cluster, span) = (&app.options.cluster, query.span());
+    let (keys, is_partial) = if !span.name().is_empty() {
+        search(cluster, [span.bounds()].into()).await?
+    } else if let Some(all) = if_permitted(read_all_leases(cluster).await)? {
+        all
+    } else {
+        search(cluster, own_ranges(&app).await?).await?
+    };
 
     let mut queues = BTreeMap::<Bytes, Vec<Held>>::new();
     let mut claims = BTreeMap::new();
@@ -83,11 +182,8 @@ async fn render(Request { app, .. }: Request) -> Result<Markup> {
     Ok(html! {
         (widgets::card("Locks and elections", locks_table(&queues)))
         (widgets::card("Claims and jobs of agents", claims_table(&claims)))
-        @if lease_count > MAX_LEASES {
-            p.notice.warning {
-                "Only " (MAX_LEASES) " of " (count(lease_count as u64, "lease")) " were read, so holders and waiters may be missing."
-            }
-        }
+        @if !span.name().is_empty() { p.note { "Only below " (widgets::name(span.name())) } }
+        @if is_partial { p.notice.warning { "There are too many leases or keys to read, so holders and waiters may be missing. Enter a longer prefix." } }
     })
 }
 
@@ -100,13 +196,17 @@ fn lock_name(key: &Bytes, lease: i64) -> Option<Bytes> {
 /// Whether a key has the layout of `cairn mcp`, under any prefix.
 fn is_claim(key: &[u8]) -> bool {
     let key = String::from_utf8_lossy(key);
-    key.contains("/claims/") || (key.contains("/jobs/") && key.contains("/taken/"))
+    !key.contains("requests/owners/")
+        && (key.contains("/claims/") || (key.contains("/jobs/") && key.contains("/taken/")))
 }
 
-/// The locks and claims of a lease.
-async fn read_lease(cluster: &Cluster, id: i64) -> Result<Vec<Held>> {
+/// The locks and claims of a lease, or only one. To list them, a user must be allowed to read all.
+async fn read_lease(cluster: &Cluster, id: i64, only: Option<Bytes>) -> Result<Vec<Held>> {
     let lease = cluster.call(
-        LeaseTimeToLiveRequest { id, keys: true },
+        LeaseTimeToLiveRequest {
+            id,
+            keys: only.is_none(),
+        },
         |channel, request| async {
             let mut client =
                 LeaseClient::new(channel).max_decoding_message_size(client::MAX_MESSAGE_BYTES);
@@ -119,6 +219,7 @@ async fn read_lease(cluster: &Cluster, id: i64) -> Result<Vec<Held>> {
     for key in lease
         .keys
         .into_iter()
+        .chain(only)
         .filter(is_wanted)
         .take(MAX_KEYS_OF_LEASE)
     {
@@ -145,7 +246,7 @@ fn locks_table(queues: &BTreeMap<Bytes, Vec<Held>>) -> Markup {
     if queues.is_empty() {
         return widgets::empty(
             "No lock is held",
-            html! { "Try " code { "etcdctl lock demo" } " in two terminals." },
+            html! { "Try " code { "cairn lock demo" } " in two terminals." },
         );
     }
     let rows = html! {

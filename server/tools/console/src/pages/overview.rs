@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use inspect::text::{escape, number, size};
+use inspect::text::{count, escape, number, size};
 use jiff::Timestamp;
 use maud::{Markup, html};
 use proto::{
@@ -15,7 +15,7 @@ use succession::text::{describe_lag, find_problem, role_name};
 use crate::{
     frame::Page,
     graphics::{plot::plot, timeline::timeline},
-    monitor::{self, Endpoint, Picture, Point},
+    monitor::{self, Endpoint, Health, Picture, Point},
     params::Link,
     respond::{Request, Updates, repeat},
     widgets,
@@ -160,22 +160,56 @@ fn alarm_notice(alarm: &str) -> Markup {
     }
 }
 
-/// The names of the members that report bad health, or else their endpoints, with what they report.
-fn unhealthy_members(picture: &Picture) -> Vec<(&str, &str)> {
-    let found = picture.endpoints.iter().filter_map(|endpoint| {
-        let status = endpoint.status.as_ref().ok()?;
-        let problem = status
-            .errors
-            .iter()
-            .find(|error| contract::health::reason(error).is_some())?;
-        let member = picture
-            .members
-            .iter()
-            .find(|member| member.id == member_id(status));
-        let name = member.map_or(&endpoint.url, |member| &member.name);
-        Some((name.as_str(), problem.trim_start_matches("cairn: ")))
+/// The names of the members that are down or unhealthy, with what is wrong.
+fn unhealthy_members(picture: &Picture) -> Vec<(String, String)> {
+    let found = picture.members.iter().filter_map(|member| {
+        let mut errors = picture
+            .statuses()
+            .filter(|status| member_id(status) == member.id)
+            .flat_map(|status| &status.errors);
+        let reported = errors.find(|error| contract::health::reason(error).is_some());
+        let problem = match (reported, picture.health.get(&member.id)?) {
+            (Some(error), _) => error.trim_start_matches("cairn: ").to_owned(),
+            (None, _) if picture.passive_site().is_some() => return None,
+            (None, Health::Unhealthy(reason)) => format!("member is unhealthy ({reason})"),
+            (None, Health::Down) => "member is down or cut off".to_owned(),
+            (None, _) => return None,
+        };
+        Some((
+            if member.name.is_empty() {
+                format!("{:x}", member.id)
+            } else {
+                member.name.clone()
+            },
+            problem,
+        ))
     });
     found.collect()
+}
+
+/// How many more voters can fail before the quorum is lost. An unhealthy one counts as failed.
+fn describe_tolerance(picture: &Picture) -> String {
+    let voters: Vec<_> = picture
+        .members
+        .iter()
+        .filter(|member| !member.is_learner)
+        .filter_map(|member| picture.health.get(&member.id))
+        .collect();
+    let working = voters
+        .iter()
+        .filter(|health| matches!(health, Health::Well | Health::Connected))
+        .count();
+    let tolerance = match working.saturating_sub(voters.len() / 2 + 1) {
+        _ if voters.is_empty() || voters.contains(&&Health::Unknown) => {
+            return "Not all members are seen: add them to the endpoints.".to_owned();
+        }
+        0 => "no more failures".to_owned(),
+        spare => count(spare as u64, "more failure"),
+    };
+    format!(
+        "{working} of {} up. It can take {tolerance}.",
+        count(voters.len() as u64, "voter")
+    )
 }
 
 fn health_tile(picture: &Picture, has_alarms: bool) -> Markup {
@@ -198,14 +232,29 @@ fn health_tile(picture: &Picture, has_alarms: bool) -> Markup {
         () if answering < asked || !unhealthy_members(picture).is_empty() => {
             ("warning", "Degraded")
         }
-        // The members that were not asked may be down.
-        () if answering < picture.members.len() => ("good", "Has quorum"),
+        () if picture.health.is_empty()
+            || picture
+                .health
+                .values()
+                .any(|health| *health == Health::Unknown) =>
+        {
+            ("warning", "Has quorum")
+        }
+        // A member that only its peers reach may be unhealthy.
+        () if picture
+            .health
+            .values()
+            .any(|health| *health == Health::Connected) =>
+        {
+            ("info", "Has quorum")
+        }
         () => ("good", "Healthy"),
     };
     widgets::card(
         "Status",
         html! {
             p.figure { span.dot.(tone) {} (health) }
+            @if passive_role.is_none() && picture.read_problem.is_none() { p { (describe_tolerance(picture)) } }
             p.note {
                 (answering) " of " (asked) " endpoints answer"
                 @if !has_alarms && answering > 0 { ", no alarms" }
@@ -316,10 +365,10 @@ fn members_table(picture: &Picture) -> Markup {
                     td.number { (size(status.db_size.unsigned_abs())) }
                     td.number { (size(status.db_size_in_use.unsigned_abs())) }
                     td.number { (number(newest_index.saturating_sub(status.raft_applied_index))) }
-                } @else if failure_of(member).is_some() {
+                } @else if failure_of(member).is_some() || picture.health.get(&member.id) == Some(&Health::Down) {
                     td colspan="4" { span.badge.danger { "does not answer" } }
                 } @else {
-                    td.note colspan="4" { "Not asked: add it to the endpoints, or use --cluster" }
+                    td.note colspan="4" { "For its figures, add it to the endpoints, or use --cluster" }
                 }
             }
         }

@@ -1,16 +1,17 @@
 //! An undo: its form, its plan, and its result.
 
-use std::sync::Arc;
+use std::{collections::VecDeque, path::PathBuf, sync::Arc};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result};
 use axum::http::StatusCode;
 use inspect::{
     Point, Source, Span, Store,
     text::{count, escape, number},
-    undo::{Action, Leased, Options, Plan, Progress, Summary},
+    undo::{Action, Leased, Options, Plan, Progress, Summary, plan_path},
 };
 use jiff::Timestamp;
 use maud::{Markup, html};
+use parking_lot::Mutex;
 
 use crate::{
     App,
@@ -31,32 +32,71 @@ const LEASE_CHOICES: [(&str, Leased, &str); 3] = [
     ("detach", Leased::Detach, "Write them without a lease"),
 ];
 
+/// Maximum number of shown plans that wait for their button. Each has a temporary file.
+const MAX_SHOWN_PLANS: usize = 8;
+
+/// The plans that pages have shown.
+#[derive(Default)]
+pub(crate) struct Plans {
+    shown: Mutex<VecDeque<Plan>>,
+    /// Held while a plan is applied, so that a second click finds the result of the first.
+    applying: tokio::sync::Mutex<()>,
+}
+
+impl Plans {
+    fn take(&self, id: u64) -> Option<Plan> {
+        let mut shown = self.shown.lock();
+        let position = shown.iter().position(|plan| plan.id() == id)?;
+        shown.remove(position)
+    }
+
+    fn keep(&self, plan: Plan) {
+        self.take(plan.id());
+        let mut shown = self.shown.lock();
+        shown.push_front(plan);
+        shown.truncate(MAX_SHOWN_PLANS);
+    }
+}
+
+/// The ID in a parameter, and where that plan would be saved.
+fn named_plan(app: &App, query: &Params, name: &str) -> Option<(u64, PathBuf)> {
+    let id = query.text(name)?.parse().ok()?;
+    Some((id, plan_path(&app.options.plan_folder, id)))
+}
+
+/// The page for the keys of a span, which may be all.
+pub(crate) fn link_to(span: &Span) -> Link {
+    Link::to_span("/undo", span).with_flag("all", span.name().is_empty())
+}
+
 pub(crate) async fn page(Request { app, query, .. }: Request) -> Result<Page> {
     let span = query.span();
-    let plan = match query.text("to") {
-        _ if span.name().is_empty() => widgets::empty(
-            "Choose a prefix or a key first",
-            html! {
-                "To return the whole store to an earlier point, use " code { "cairn backup restore" } "."
-            },
-        ),
-        None => Markup::default(),
-        Some(text) => {
-            let plan = async {
-                show_plan(
-                    &app,
-                    &query,
-                    Point::parse(&text, Timestamp::now())?,
-                    query.number("planned")?,
-                )
-                .await
-            };
-            plan.await.unwrap_or_else(|error| widgets::error(&error))
-        }
-    };
+    if let Some((_, path)) = named_plan(&app, &query, "revert") {
+        let allows_other_history = false;
+        let plan = Plan::revert(
+            &path,
+            Arc::new(app.options.cluster.clone()),
+            allows_other_history,
+        )
+        .await?;
+        return Ok(to_page(&plan.span.clone(), show_plan(&app, plan, &[])));
+    }
+    if span.name().is_empty() && !query.has("all") {
+        let advice = html! { "Or " a href=(link_to(&span)) { "plan an undo of all keys" } "." };
+        return Ok(to_page(
+            &span,
+            widgets::empty("Choose a prefix or a key first", advice),
+        ));
+    }
+
     let body = html! {
-        @if !span.name().is_empty() { (form(&query, app.options.archive.is_some())) }
-        (plan)
+        (form(&query, app.options.archive.is_some()))
+        @if query.has("to") {
+            @match make_plan(&app, &query).await {
+                Ok((plan, warnings)) => (show_plan(&app, plan, &warnings)),
+                Err(error) => (widgets::error(&error)),
+            }
+        }
     };
     Ok(to_page(&span, body))
 }
@@ -76,6 +116,7 @@ fn form(query: &Params, has_archive: bool) -> Markup {
     html! {
         form.card.fields action="/undo" {
             (span_field(&query.span()))
+            @if query.has("all") { input type="hidden" name="all" value="1"; }
             label {
                 @if has_archive { "Return to revision or time" } @else { "Return to revision" }
                 input name="to" value=[query.text("to")] placeholder=(example) required;
@@ -95,12 +136,8 @@ fn form(query: &Params, has_archive: bool) -> Markup {
 }
 
 /// Also returns the source's warnings.
-async fn make_plan(
-    app: &App,
-    query: &Params,
-    point: Point,
-    planned_at: Option<i64>,
-) -> Result<(Plan, Vec<String>)> {
+async fn make_plan(app: &App, query: &Params) -> Result<(Plan, Vec<String>)> {
+    let point = Point::parse(&query.text("to").unwrap_or_default(), Timestamp::now())?;
     let choice = LEASE_CHOICES
         .into_iter()
         .find(|(value, ..)| query.bytes("leases") == value);
@@ -108,14 +145,10 @@ async fn make_plan(
         span: query.span(),
         only_missing: query.has("missing"),
         leased: choice.map(|(_, leased, _)| leased).unwrap_or_default(),
-        planned_at,
+        planned_at: query.number("planned")?,
         allows_other_history: false,
-        scratch_dir: app.options.scratch_dir.clone(),
+        folder: app.options.plan_folder.clone(),
     };
-    ensure!(
-        !options.span.name().is_empty(),
-        "an undo needs a prefix or a key"
-    );
 
     // The cluster's own history is quicker, so the archive is read only for what the cluster lacks.
     let cluster = Arc::new(app.options.cluster.clone());
@@ -132,30 +165,33 @@ async fn make_plan(
     Ok((Plan::new(&past, cluster, &options).await?, warnings))
 }
 
-/// The address that repeats a plan. It names the point and the revision, because both would differ later.
-fn plan_link(query: &Params, point: Point, plan: &Plan) -> Link {
-    Link::to_span("/undo", &query.span())
-        .with("to", point.to_string())
-        .with("leases", query.bytes("leases"))
-        .with_flag("missing", query.has("missing"))
-        .with_number("planned", Some(plan.planned_at))
-        .with("checksum", plan.checksum().to_string())
+fn plan_link(plan: &Plan, parameter: &str) -> Link {
+    link_to(&plan.span).with(parameter, plan.id().to_string())
 }
 
-async fn show_plan(
-    app: &App,
-    query: &Params,
-    point: Point,
-    planned_at: Option<i64>,
-) -> Result<Markup> {
-    let (plan, warnings) = make_plan(app, query, point, planned_at).await?;
+fn show_plan(app: &App, plan: Plan, warnings: &[String]) -> Markup {
     let writes = plan.summary.writes();
-    let title = format!(
-        "Plan: from revision {} back to {}",
-        plan.planned_at, plan.to_revision
-    );
+    let deletes = plan.summary.of(Action::Delete).count > 0;
+    let title = match &plan {
+        Plan {
+            is_revert: true, ..
+        } => "Plan: take back the writes of an undo".to_owned(),
+        Plan {
+            planned_at,
+            to_revision,
+            span,
+            ..
+        } => {
+            let scope = if span.name().is_empty() {
+                " for all keys"
+            } else {
+                ""
+            };
+            format!("Plan{scope}: from revision {planned_at} back to {to_revision}")
+        }
+    };
     let content = html! {
-        (widgets::notes(&warnings))
+        (widgets::notes(warnings))
         (list_keys(&plan.summary))
         @if writes == 0 { (widgets::empty("Nothing to write", html! {
             @if plan.summary == Summary::default() { "There is no change to undo." } @else { "All keys that differ are skipped." }
@@ -165,49 +201,59 @@ async fn show_plan(
                 (plan.warnings().join(" "))
             }
             @if app.options.allows_writes {
-                form method="post" action=(plan_link(query, point, &plan)) { button.primary { "Write " (count(writes, "key")) } }
+                form method="post" action=(plan_link(&plan, "plan")) { button.danger[deletes].primary[!deletes] { (plan.summary.describe_writes()) } }
             } @else {
                 p.notice.info { "This console only reads. To run the plan, start it with --write, or use 'cairn undo'." }
             }
         }
     };
-    Ok(widgets::card(&title, html! { div.stack { (content) } }))
+    // A saved plan is opened again, so that it stays unlocked meanwhile.
+    if app.options.allows_writes
+        && writes > 0
+        && !plan_path(&app.options.plan_folder, plan.id()).exists()
+    {
+        app.plans.keep(plan);
+    }
+    widgets::card(&title, html! { div.stack { (content) } })
+}
+
+async fn find_plan(app: &App, query: &Params) -> Result<Plan> {
+    const UNKNOWN: &str = "this console no longer has your plan, or it was another console's";
+    let (id, path) = named_plan(app, query, "plan").context(UNKNOWN)?;
+    let shown = app.plans.take(id);
+    if !path.exists() {
+        return shown.context(UNKNOWN);
+    }
+    let allows_other_history = false;
+    Plan::resume(
+        &path,
+        Arc::new(app.options.cluster.clone()),
+        allows_other_history,
+    )
+    .await
 }
 
 pub(crate) async fn apply(Request { app, query, .. }: Request) -> Result<Outcome> {
-    ensure!(query.has("planned"), "an undo needs a plan");
-    let point = Point::parse(&query.text("to").unwrap_or_default(), Timestamp::now())?;
-    let (plan, _) = make_plan(&app, &query, point, query.number("planned")?).await?;
+    let _applying = app.plans.applying.lock().await;
     let span = query.span();
-    if plan.is_outdated || query.text("checksum") != Some(plan.checksum().to_string()) {
-        let cause = if plan.is_outdated {
-            "the cluster has compacted the revision of your plan"
-        } else {
-            "your plan was for another cluster, or for other writes"
-        };
-        // The plan that the person saw is gone, and this one could write further keys.
-        let body = html! {
-            p.notice.warning { strong { "Nothing was written: " (cause) "." } " This is a new one." }
-            (show_plan(&app, &query, point, None).await?)
-        };
-        return Ok(Outcome::Show(StatusCode::CONFLICT, to_page(&span, body)));
-    }
-    let resume = plan_link(&query, point, &plan);
+    let mut plan = match find_plan(&app, &query).await.context("nothing was written") {
+        Ok(plan) => plan,
+        Err(error) => {
+            let body =
+                html! { (widgets::error(&error)) (form(&query, app.options.archive.is_some())) };
+            return Ok(Outcome::Show(StatusCode::CONFLICT, to_page(&span, body)));
+        }
+    };
+    let path = plan.save().context("nothing was written")?;
+    let (resume, revert, written_before) = (
+        plan_link(&plan, "plan"),
+        plan_link(&plan, "revert"),
+        plan.written,
+    );
 
     let progress = Progress::default();
     let result = plan.apply(&progress).await;
     let summary = progress.summary();
-    let leases = if query.bytes("leases") == "detach" {
-        "attach".into()
-    } else {
-        query.bytes("leases")
-    };
-    let revert = progress.revert().map(|revert| {
-        Link::to_span("/undo", &span)
-            .with_number("to", Some(revert.to_revision))
-            .with_number("planned", Some(revert.planned_at))
-            .with("leases", leases)
-    });
     let written = count(summary.writes(), "key");
     let body = html! {
         @match (&result, summary.of(Action::Conflict).count) {
@@ -221,7 +267,12 @@ pub(crate) async fn apply(Request { app, query, .. }: Request) -> Result<Outcome
             },
         }
         (widgets::card("Result", html! {
-            div.stack { (list_keys(&summary)) @if let Some(revert) = revert { p { a.button href=(revert) { "Revert these writes" } } } }
+            div.stack {
+                @if written_before > 0 { p { "An earlier run of this plan wrote " (count(written_before, "key")) "." } }
+                (list_keys(&summary))
+                p.note { "The plan is saved with its values, so a compaction does not harm it: " code { (path.display()) } }
+                @if written_before + summary.writes() > 0 { p { a.button href=(revert) { "Revert these writes" } } }
+            }
         }))
     };
     let status = result.map_or(StatusCode::BAD_GATEWAY, |()| StatusCode::OK);
@@ -231,8 +282,8 @@ pub(crate) async fn apply(Request { app, query, .. }: Request) -> Result<Outcome
 fn list_keys(summary: &Summary) -> Markup {
     let tone = |action| match action {
         Action::Recreate => "good",
-        Action::Revert => "info",
-        Action::Delete => "danger",
+        Action::Revert | Action::Unneeded => "info",
+        Action::Delete | Action::Refused => "danger",
         Action::SkipLeased | Action::Conflict => "warning",
     };
     html! {

@@ -1,9 +1,8 @@
 //! Sends the steps of a plan as guarded transactions.
 
-use std::sync::Arc;
-
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use parking_lot::Mutex;
+use prost::Message;
 use proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
     compare::{CompareResult, CompareTarget, TargetUnion},
@@ -11,67 +10,57 @@ use proto::etcdserverpb::{
     response_op::Response,
 };
 
-use super::{Action, Plan, Summary, spool::Step};
-use crate::{CallError, Writable, text::escape};
+use super::{
+    Action, Plan, Summary,
+    check::database_bytes,
+    file::{Entry, Outcome, Step},
+};
+use crate::{
+    CallError, Unanswered,
+    text::{count, escape},
+};
 
 /// The default of `--max-txn-ops`. A cluster with a lower limit gets smaller transactions after its first refusal.
-const BATCH_STEPS: usize = 128;
+pub(super) const BATCH_STEPS: usize = 128;
 /// Well below the default of `--max-request-bytes`.
 const BATCH_BYTES: usize = 1 << 20;
-/// The errors after which the halves of a transaction are tried.
-const SIZE_ERRORS: [&str; 3] = [
-    "too many operations",
+/// A batch in memory also has the values that it replaces.
+const BATCH_MEMORY_BYTES: usize = 16 << 20;
+/// A transaction that gets no answer is sent at most this often.
+const MAX_ATTEMPTS: usize = 5;
+/// The room is measured again after this part of it is used. Others write too, and etcd's pages can be half empty.
+const ROOM_CHECK_DIVISOR: u64 = 4;
+
+const TOO_MANY_OPERATIONS: &str = "too many operations";
+const LEASE_NOT_FOUND: &str = "requested lease not found";
+/// The refusals that may be due to only some keys of a transaction. Its halves are tried then.
+const PARTIAL_REFUSALS: [&str; 6] = [
+    TOO_MANY_OPERATIONS,
+    LEASE_NOT_FOUND,
     "request is too large",
     "larger than max",
+    "permission denied",
+    "limit storedBytes",
 ];
-const LEASE_NOT_FOUND: &str = "requested lease not found";
 
-/// The plan is void, and must not be resumed.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "another cluster answers than the one that the plan was made for. Check the endpoints, and make a new plan"
-)]
-pub struct OtherCluster;
-
-/// What an undo has done so far. It stays valid when the undo fails or is cancelled.
+/// What one run of a plan has done so far. It stays valid when the run fails or is cancelled.
 #[derive(Debug, Default)]
-pub struct Progress {
-    summary: Mutex<Summary>,
-    revert: Mutex<Option<Revert>>,
-}
-
-/// The settings of an undo that reverts another one. It keeps what other clients wrote before the first transaction of
-/// that one, and after its last.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Revert {
-    /// The revision before the first write.
-    pub to_revision: i64,
-    /// The revision of the last write.
-    pub planned_at: i64,
-}
+pub struct Progress(Mutex<Summary>);
 
 impl Progress {
-    /// The keys that are done. After a cancellation, those of one more transaction may have been written.
+    /// The keys that this run has written, and all that are skipped. After a cancellation, those of one more transaction may have been written.
     pub fn summary(&self) -> Summary {
-        self.summary.lock().clone()
+        self.0.lock().clone()
     }
 
-    /// How to revert the writes so far; `None` if there were none.
-    pub fn revert(&self) -> Option<Revert> {
-        *self.revert.lock()
-    }
-
-    /// Records a write that came after the revision `after`, and no later than `up_to`.
-    fn add_revisions(&self, after: i64, up_to: i64) {
-        let mut revert = self.revert.lock();
-        *revert = Some(Revert {
-            to_revision: revert.map_or(after, |earlier| earlier.to_revision.min(after)),
-            planned_at: up_to,
-        });
-    }
-
-    fn add(&self, action: Action, step: &Step) {
-        self.summary.lock().add(action, &step.key);
+    fn add(&self, entries: &[Entry]) {
+        for Entry { step, outcome, .. } in entries {
+            match outcome {
+                Outcome::Written(_) => self.0.lock().add(step.action(), &step.key),
+                Outcome::Skipped(action) => self.0.lock().add(*action, &step.key),
+                Outcome::Pending | Outcome::Sent(_) => {}
+            }
+        }
     }
 }
 
@@ -80,132 +69,220 @@ pub(super) fn fits_one_batch(steps: usize, bytes: usize) -> bool {
 }
 
 impl Plan {
-    /// Writes the keys in their order. A key that has changed since the plan is counted as a conflict, and stays.
+    /// Saves and checks the plan, and writes its remaining keys in their order. A key that has changed since the plan stays.
     ///
     /// # Errors
-    /// The cluster refuses a write, or does not answer. Earlier transactions stay applied.
-    pub async fn apply(self, progress: &Progress) -> Result<()> {
-        // A person may take long to decide, and a tunnel or a name may lead elsewhere by then.
-        ensure!(
-            self.cluster.identity(&self.span).await?.current() == self.identity.current(),
-            OtherCluster
-        );
-        for action in [Action::SkipLeased, Action::Conflict] {
-            progress.summary.lock().0[action as usize] = self.summary.of(action).clone();
+    /// The check fails, the cluster does not answer, or it has refused some keys. [`Plan::resume`] continues then.
+    pub async fn apply(mut self, progress: &Progress) -> Result<()> {
+        self.save()?;
+        self.check().await?;
+        for action in Action::SKIPS {
+            progress.0.lock().0[action as usize] = self.summary.of(action).clone();
         }
         let mut writer = Writer {
-            cluster: self.cluster,
-            planned_at: self.planned_at,
+            plan: &self,
             progress,
             max_steps: BATCH_STEPS,
+            revision: 0,
+            first_refusal: None,
         };
+        writer.write(self.sent_entries()?).await?;
+        // The loop tries the refused ones of those again.
+        progress.0.lock().0[Action::Refused as usize] = super::Keys::default();
+        writer.first_refusal = None;
 
-        let mut batch = Vec::new();
-        let mut bytes = 0;
-        for step in self.steps.into_steps()? {
-            let step = step.context("could not read the plan from its temporary file")?;
-            if batch.len() >= writer.max_steps
-                || !fits_one_batch(batch.len() + 1, bytes + step.bytes())
-            {
-                writer.write(std::mem::take(&mut batch)).await?;
-                bytes = 0;
+        let mut unchecked_bytes: u64 = 0;
+        for batch in self.batches() {
+            let batch = batch?;
+            let bytes = batch.iter().map(|entry| database_bytes(&entry.step)).sum();
+            if bytes > unchecked_bytes {
+                unchecked_bytes = self.check_room().await?.unwrap_or(u64::MAX) / ROOM_CHECK_DIVISOR;
             }
-            bytes += step.bytes();
-            batch.push(step);
+            unchecked_bytes = unchecked_bytes.saturating_sub(bytes);
+            writer.write(batch).await?;
         }
-        writer.write(batch).await
-    }
-}
 
-struct Writer<'a> {
-    cluster: Arc<dyn Writable>,
-    planned_at: i64,
-    progress: &'a Progress,
-    max_steps: usize,
-}
-
-impl Writer<'_> {
-    /// Writes a batch. Each further attempt has fewer steps, so the loop ends.
-    async fn write(&mut self, batch: Vec<Step>) -> Result<()> {
-        let mut pending = vec![batch];
-        while let Some(mut steps) = pending.pop() {
-            let Some(first) = steps.first() else {
-                continue;
-            };
-            let error = match self.cluster.txn(to_txn(&steps)).await {
-                Ok(response) if response.succeeded => {
-                    let revision = response.header.unwrap_or_default().revision;
-                    self.progress.add_revisions(revision - 1, revision);
-                    steps
-                        .iter()
-                        .for_each(|step| self.progress.add(step.action(), step));
-                    continue;
-                }
-                Ok(response) => {
-                    pending.push(self.settle_changed(steps, response).await?);
-                    continue;
-                }
-                Err(error) => error,
-            };
-
-            let refusal = error.downcast_ref::<CallError>();
-            let says = |text: &str| {
-                refusal.is_some_and(|CallError(status)| status.message().contains(text))
-            };
-            let is_too_large = SIZE_ERRORS.into_iter().any(says);
-            if steps.len() == 1 && says(LEASE_NOT_FOUND) {
-                self.progress.add(Action::SkipLeased, first);
-            } else if steps.len() > 1 && (is_too_large || says(LEASE_NOT_FOUND)) {
-                let second_half = steps.split_off(steps.len() / 2);
-                if is_too_large {
-                    self.max_steps = self.max_steps.min(second_half.len());
-                }
-                pending.extend([second_half, steps]);
-            } else {
-                return Err(
-                    error.context(format!("could not write from {} on", escape(&first.key)))
-                );
-            }
+        if let Some(refusal) = writer.first_refusal {
+            bail!(
+                "the cluster refused {}. The first is {refusal}",
+                count(progress.summary().of(Action::Refused).count, "key")
+            );
         }
         Ok(())
     }
 
-    /// Counts the steps whose guard has failed, and returns the others.
-    async fn settle_changed(&self, steps: Vec<Step>, response: TxnResponse) -> Result<Vec<Step>> {
-        let tried = steps.len();
-        let revision = response.header.unwrap_or_default().revision;
+    /// The steps that are left, as they fit into transactions.
+    pub(super) fn batches(&self) -> impl Iterator<Item = Result<Vec<Entry>>> {
+        let is_settled = |entry: &Entry| !entry.outcome.is_open();
+        let mut entries = self
+            .file
+            .entries()
+            .filter(move |entry| !entry.as_ref().is_ok_and(is_settled))
+            .peekable();
+        std::iter::from_fn(move || {
+            let (mut steps, mut bytes, mut memory) = (0, 0, 0);
+            let mut fits = |Entry { step, .. }: &Entry| {
+                let is_full = memory > BATCH_MEMORY_BYTES;
+                (steps, bytes, memory) =
+                    (steps + 1, bytes + step.bytes(), memory + step.encoded_len());
+                !is_full && fits_one_batch(steps, bytes)
+            };
+            entries.peek()?;
+            Some(
+                std::iter::from_fn(|| {
+                    entries.next_if(|entry| entry.as_ref().map_or(true, &mut fits))
+                })
+                .collect(),
+            )
+        })
+    }
+
+    pub(super) fn record(&self, entries: &mut [Entry], outcome: Outcome) -> Result<()> {
+        entries.iter_mut().for_each(|entry| entry.outcome = outcome);
+        self.file.record(entries)
+    }
+}
+
+struct Writer<'a> {
+    plan: &'a Plan,
+    progress: &'a Progress,
+    max_steps: usize,
+    /// The newest revision that the cluster has shown.
+    revision: i64,
+    /// A key with its error.
+    first_refusal: Option<String>,
+}
+
+/// How a transaction has ended.
+enum Answer {
+    /// Its outcomes are recorded.
+    Applied,
+    /// A guard has failed.
+    Changed(TxnResponse),
+    /// One of [`PARTIAL_REFUSALS`].
+    Refused(String),
+}
+
+impl Writer<'_> {
+    /// Writes a batch. Each further attempt has fewer steps, so the loop ends.
+    async fn write(&mut self, batch: Vec<Entry>) -> Result<()> {
+        let plan = self.plan;
+        let identity = plan.cluster.identity(&plan.span).await?;
+        plan.origin.check_identity(&identity)?;
+        self.revision = identity.revision;
+
+        let mut pending = vec![batch];
+        while let Some(mut entries) = pending.pop() {
+            let Some(first_key) = entries.first().map(|entry| escape(&entry.step.key)) else {
+                continue;
+            };
+            if entries.len() > self.max_steps {
+                pending.push(entries.split_off(self.max_steps));
+            }
+            let answer = self.send(&mut entries).await;
+            match answer.with_context(|| format!("could not write from {first_key} on"))? {
+                Answer::Applied => {}
+                Answer::Changed(response) => {
+                    self.settle_changed(&mut entries, response).await?;
+                    pending.push(
+                        entries
+                            .extract_if(.., |entry| entry.outcome.is_open())
+                            .collect(),
+                    );
+                }
+                Answer::Refused(reason) if entries.len() > 1 => {
+                    let second_half = entries.split_off(entries.len() / 2);
+                    if reason.contains(TOO_MANY_OPERATIONS) {
+                        self.max_steps = second_half.len();
+                    }
+                    pending.extend([second_half, entries]);
+                    continue;
+                }
+                Answer::Refused(reason) if reason.contains(LEASE_NOT_FOUND) => {
+                    plan.record(&mut entries, Outcome::Skipped(Action::SkipLeased))?
+                }
+                Answer::Refused(reason) => {
+                    plan.record(&mut entries, Outcome::Skipped(Action::Refused))?;
+                    self.first_refusal
+                        .get_or_insert(format!("{first_key}: {reason}"));
+                }
+            }
+            self.progress.add(&entries);
+        }
+        Ok(())
+    }
+
+    /// Sends one transaction until it is answered. After an error, its entries stay marked as sent.
+    async fn send(&mut self, entries: &mut [Entry]) -> Result<Answer> {
+        let plan = self.plan;
+        for _ in 0..MAX_ATTEMPTS {
+            let is_repeated = matches!(entries[0].outcome, Outcome::Sent(_));
+            if is_repeated {
+                plan.origin.check(&plan.cluster, &plan.span).await?;
+                if plan.find_sent(entries).await? {
+                    return Ok(Answer::Applied);
+                }
+            } else {
+                plan.record(entries, Outcome::Sent(self.revision))?;
+            }
+
+            let answer = match plan.cluster.txn(to_txn(entries)).await {
+                Ok(response) => {
+                    self.revision = response.header.unwrap_or_default().revision;
+                    if response.succeeded {
+                        plan.record(entries, Outcome::Written(self.revision))?;
+                        return Ok(Answer::Applied);
+                    }
+                    Answer::Changed(response)
+                }
+                Err(error) if error.is::<Unanswered>() => continue,
+                Err(error) => {
+                    let reason = error
+                        .downcast_ref()
+                        .map_or("", |CallError(status)| status.message());
+                    // Other errors prove nothing: a member applies the request that takes it beyond its quota.
+                    if !PARTIAL_REFUSALS.iter().any(|text| reason.contains(text)) {
+                        return Err(error);
+                    }
+                    Answer::Refused(reason.to_owned())
+                }
+            };
+
+            // The earlier attempt may have arrived just before this one.
+            if is_repeated && plan.find_sent(entries).await? {
+                return Ok(Answer::Applied);
+            }
+            plan.record(entries, Outcome::Pending)?;
+            return Ok(answer);
+        }
+        Err(Unanswered.into())
+    }
+
+    /// Records the steps whose guard has failed.
+    async fn settle_changed(&self, entries: &mut [Entry], response: TxnResponse) -> Result<()> {
         ensure!(
-            response.responses.len() == tried,
+            response.responses.len() == entries.len(),
             "the cluster's answer is incomplete"
         );
-
-        let mut unchanged = Vec::new();
-        for (step, read) in steps.into_iter().zip(response.responses) {
-            let mod_revision = match read.response {
-                Some(Response::ResponseRange(range)) => range.kvs.first().map(|kv| kv.mod_revision),
+        for (Entry { step, outcome, .. }, read) in entries.iter_mut().zip(response.responses) {
+            let found = match read.response {
+                Some(Response::ResponseRange(mut range)) => range.kvs.pop(),
                 _ => None,
             };
-            if mod_revision.unwrap_or(0) == step.guard {
-                unchanged.push(step);
-                continue;
+            if !step.is_unchanged(found.as_ref()) {
+                let present = self.plan.cluster.range(read_key(step)).await?.kvs.pop();
+                *outcome = Outcome::Skipped(if step.is_wanted(present.as_ref()) {
+                    Action::Unneeded
+                } else {
+                    Action::Conflict
+                });
             }
-            // An attempt whose answer was lost, or an earlier run, may have written the key already.
-            let present = self.cluster.range(read_key(&step)).await?.kvs.pop();
-            let wanted = step.value.clone().map(|value| (value, step.lease));
-            let is_done = present.map(|kv| (kv.value, kv.lease)) == wanted;
-            let action = if is_done {
-                self.progress.add_revisions(self.planned_at, revision);
-                step.action()
-            } else {
-                Action::Conflict
-            };
-            self.progress.add(action, &step);
         }
         ensure!(
-            unchanged.len() < tried,
+            entries.iter().any(|entry| !entry.outcome.is_open()),
             "the cluster refused keys that have not changed"
         );
-        Ok(unchanged)
+        self.plan.file.record(entries)
     }
 }
 
@@ -217,7 +294,8 @@ fn read_key(step: &Step) -> RangeRequest {
 }
 
 /// Writes all steps if none of their keys has changed. Otherwise it reads their revisions.
-fn to_txn(steps: &[Step]) -> TxnRequest {
+fn to_txn(entries: &[Entry]) -> TxnRequest {
+    let steps = || entries.iter().map(|entry| &entry.step);
     let guard = |step: &Step| Compare {
         result: CompareResult::Equal.into(),
         target: CompareTarget::Mod.into(),
@@ -225,11 +303,11 @@ fn to_txn(steps: &[Step]) -> TxnRequest {
         target_union: Some(TargetUnion::ModRevision(step.guard)),
         ..Compare::default()
     };
-    let write = |step: &Step| match &step.value {
+    let write = |step: &Step| match &step.wanted {
         Some(value) => Request::RequestPut(PutRequest {
             key: step.key.clone(),
-            value: value.clone(),
-            lease: step.lease,
+            value: value.bytes.clone(),
+            lease: value.lease,
             ..PutRequest::default()
         }),
         None => Request::RequestDeleteRange(DeleteRangeRequest {
@@ -248,8 +326,8 @@ fn to_txn(steps: &[Step]) -> TxnRequest {
         request: Some(request),
     };
     TxnRequest {
-        compare: steps.iter().map(guard).collect(),
-        success: steps.iter().map(write).map(to_op).collect(),
-        failure: steps.iter().map(read).map(to_op).collect(),
+        compare: steps().map(guard).collect(),
+        success: steps().map(write).map(to_op).collect(),
+        failure: steps().map(read).map(to_op).collect(),
     }
 }

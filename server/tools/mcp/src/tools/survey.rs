@@ -320,7 +320,7 @@ pub(super) struct Changes {
     changes: Vec<ChangedKey>,
     /// If true, there are older changes: call again with a lower to_revision.
     more: bool,
-    /// What the store no longer knows.
+    /// What is missing here, and why.
     notes: Vec<String>,
 }
 
@@ -367,10 +367,26 @@ impl Tool for History {
             ),
         };
         let mut changes = newest.changes.iter().rev().map(describe).collect();
+        let more = fit_answer(&mut changes) || newest.omitted > 0;
+
+        // The next page begins below a revision, so this one must not end inside one.
+        let mut notes = coverage.notes;
+        let first_left_out = newest
+            .changes
+            .iter()
+            .nth_back(changes.len())
+            .map(|change| change.revision);
+        if let Some(split) = first_left_out.or(newest.omitted_revision) {
+            match changes.iter().position(|change| change.revision == Some(split)) {
+                Some(0) => notes.push(format!("Revision {split} has more changes than fit here. For all of them, call diff with from_revision {} and to_revision {split}.", split - 1)),
+                Some(whole) => changes.truncate(whole),
+                None => {}
+            }
+        }
         Ok(Changes {
-            more: fit_answer(&mut changes) || newest.omitted > 0,
             changes,
-            notes: coverage.notes,
+            more,
+            notes,
         })
     }
 }
