@@ -92,13 +92,71 @@ fn failed_job_is_retried_and_then_a_dead_letter() {
             json!(["q/done/a"])
         );
         assert_eq!(fixture.store.leases(), [0; 0]);
+    });
+}
 
-        // The error "unavailable" advises this way to repeat a call.
-        let add = json!({"queue": "q", "payload": "p", "idempotency_key": "0b7e-1234"});
-        assert_eq!(
-            [(); 2].map(|()| mcp.expect_success("add_job", add.clone())["added"].clone()),
-            [true, false]
+#[test]
+fn idempotency_key_repeats_an_answer_and_leaves_the_order() {
+    on_etcd_and_cairn(&[], |fixture| {
+        let mcp = &fixture.mcp;
+        let job = |payload, key| json!({"queue": "q", "payload": payload, "idempotency_key": key});
+        let first = mcp.expect_success("add_job", job("first", "zzzz-1234"));
+        mcp.expect_success("add_job", job("second", "a"));
+        let taken =
+            mcp.expect_success("take_job", json!({"queue": "q", "holder": "w"}))["job"].take();
+        assert_eq!(taken["id"], first["id"]);
+        mcp.expect_success(
+            "fail_job",
+            json!({"handle": taken["handle"], "error": "e", "retry": false}),
         );
+
+        assert_eq!(
+            mcp.expect_success("add_job", job("first", "zzzz-1234")),
+            first
+        );
+        mcp.expect_error(
+            "idempotency_key_reused",
+            "add_job",
+            job("third", "zzzz-1234"),
+        );
+        assert_eq!(
+            ["open", "dead"].map(|state| fixture.store.list(&format!("mcp/jobs/q/{state}/")).len()),
+            [1, 1]
+        );
+    });
+}
+
+#[test]
+fn finished_jobs_never_run_again_and_expire() {
+    on_etcd_and_cairn(&["--keep-jobs=2"], |fixture| {
+        let (mcp, store) = (&fixture.mcp, &fixture.store);
+        let take =
+            || mcp.expect_success("take_job", json!({"queue": "q", "holder": "w"}))["job"].take();
+        let done = || {
+            field_of_each(
+                &mcp.expect_success("list", json!({"space": "jobs", "prefix": "q/done/"}))["entries"],
+                "key",
+            )
+        };
+        store.put(&["mcp/jobs/q/done/old"], br#"{"finished_ms": 1}"#, 0);
+        store.put(&["mcp/jobs/q/done/undated"], b"{}", 0);
+        for (id, kept) in [("c", "c"), ("b", "b c"), ("a", "a b")] {
+            mcp.expect_success("add_job", json!({"queue": "q", "id": id, "payload": "p"}));
+            mcp.expect_success("complete_job", json!({"handle": take()["handle"]}));
+            let kept: Value = kept
+                .split(' ')
+                .chain(["undated"])
+                .map(|id| format!("q/done/{id}"))
+                .collect();
+            wait_until("the sweep", || done() == kept);
+        }
+
+        // As after an undo, before a job is taken and while it runs.
+        store.put(&["mcp/jobs/q/open/a", "mcp/jobs/q/open/x"], b"{}", 0);
+        let taken = take();
+        assert_eq!(taken["id"], "x");
+        store.put(&["mcp/jobs/q/done/x"], b"{}", 0);
+        mcp.expect_error("lost", "complete_job", json!({"handle": taken["handle"]}));
     });
 }
 

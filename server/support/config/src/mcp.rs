@@ -3,6 +3,7 @@
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
     path::PathBuf,
+    time::Duration,
 };
 
 use address::{Url, split_host_port};
@@ -29,6 +30,10 @@ pub struct Mcp {
     pub allow_delete: bool,
     /// Whether the tools that only read may see keys outside the prefix.
     pub allow_inspect: bool,
+    /// How many finished jobs a queue keeps; 0 for all.
+    pub keep_jobs: u32,
+    /// For how long it keeps them; 0 for ever.
+    pub keep_jobs_for: Duration,
     /// The folder of a store that is started if none runs there. It replaces the endpoints of `client`.
     pub data_dir: Option<PathBuf>,
     /// Identifies the agent over stdio. With the same ID, a restarted process can retry a request idempotently.
@@ -103,6 +108,12 @@ pub(crate) struct McpArgs {
     /// Let the tools ls, du, history and diff read all keys of the store, not only those with the prefix
     #[arg(long)]
     allow_inspect: bool,
+    /// How many finished jobs each queue keeps; 0 for no limit
+    #[arg(long, value_name = "N", default_value = "10000")]
+    keep_jobs: u32,
+    /// For how long it keeps them; 0 for no limit
+    #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = crate::pflags::parse_duration)]
+    keep_jobs_for: Duration,
     /// Over stdio, a name that only this agent uses, so that a new process can recover its claims
     #[arg(long, value_name = "NAME")]
     caller_id: Option<String>,
@@ -169,6 +180,8 @@ pub(crate) fn parse(args: Vec<String>, env: &Environment) -> Result<Command, Ear
             prefix: args.prefix,
             allow_delete: args.allow_delete,
             allow_inspect: args.allow_inspect,
+            keep_jobs: args.keep_jobs,
+            keep_jobs_for: args.keep_jobs_for,
             data_dir: args.data_dir,
             caller_id,
         })))

@@ -56,6 +56,10 @@ async fn run(settings: &Mcp) -> anyhow::Result<()> {
         prefix: settings.prefix.clone(),
         allow_delete: settings.allow_delete,
         allow_inspect: settings.allow_inspect,
+        retention: mcp::Retention {
+            jobs: settings.keep_jobs,
+            age: settings.keep_jobs_for,
+        },
     });
 
     let shutdown_signal = async {

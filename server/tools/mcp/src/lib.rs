@@ -19,6 +19,7 @@ mod change;
 mod cleanup;
 mod entry;
 mod error;
+mod expiry;
 mod handle;
 mod holding;
 mod http;
@@ -41,6 +42,7 @@ mod tools;
 mod txn;
 mod watch;
 
+pub use expiry::Retention;
 pub use identity::Required;
 pub use oauth::OAuth;
 pub use parsers::check_parsers;

@@ -87,6 +87,9 @@ pub(crate) struct Job {
     pub error: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub result: Option<String>,
+    /// When it was completed, in milliseconds since 1970. Only such jobs expire.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub finished_ms: Option<i64>,
     /// The fields of other clients.
     #[serde(flatten)]
     pub others: Map<String, Value>,

@@ -20,6 +20,8 @@ pub(crate) struct IdempotencyRecord {
     pub key: Bytes,
     /// The SHA-256 of the tool's name and arguments.
     call_digest: String,
+    /// The ID that this call has chosen for a job.
+    pub job_id: Option<String>,
 }
 
 /// The stored value of a record. Together with the arguments and the revision, it is enough to rebuild the answer.
@@ -29,6 +31,7 @@ struct StoredRecord {
     call: String,
     lease: i64,
     ttl_seconds: i64,
+    job_id: Option<String>,
 }
 
 impl IdempotencyRecord {
@@ -66,14 +69,35 @@ impl IdempotencyRecord {
         Ok(Some(Self {
             key: call.layout().record_key(&id),
             call_digest: digest(json!([tool, arguments])),
+            job_id: None,
         }))
     }
 
     /// The value to store, which is read back as a `StoredRecord`.
     pub fn encode(&self, lease: Lease) -> Bytes {
-        let value =
+        let mut value =
             json!({"call": self.call_digest, "lease": lease.id, "ttl_seconds": lease.ttl_seconds});
+        if let Some(id) = &self.job_id {
+            value["job_id"] = json!(id);
+        }
         value.to_string().into()
+    }
+
+    /// The ID that the first call has chosen for its job.
+    pub async fn stored_job_id(&self, call: &Call) -> Result<String> {
+        let (stored, _) = call.get(&self.key).await?;
+        let id = stored.and_then(|kv| {
+            serde_json::from_slice::<StoredRecord>(&kv.value)
+                .ok()?
+                .job_id
+        });
+        id.ok_or_else(|| {
+            Error::new(
+                Code::OutcomeUnknown,
+                "the job was added earlier, and the record with its ID has just expired",
+                "Do not add it again. Call list with space \"jobs\" to find it.",
+            )
+        })
     }
 
     /// Rebuilds the receipt of the earlier call that wrote `record` and changed `key`. Renews the key's lease, if any.

@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     call::Call,
     cancellation::Cancellations,
+    expiry::{Expiry, Retention},
     holding::Holds,
     identity::{Authenticator, Identity},
     layout::KeyLayout,
@@ -49,6 +50,8 @@ pub struct Options {
     pub allow_delete: bool,
     /// Whether `ls`, `du`, `history` and `diff` may read keys outside the prefix.
     pub allow_inspect: bool,
+    /// Which finished jobs are kept.
+    pub retention: Retention,
 }
 
 /// The state that all calls share. No answer depends on it, so any server instance can answer the next call.
@@ -65,6 +68,7 @@ pub(crate) struct Shared {
     pub cleanup_permits: Arc<Semaphore>,
     pub cancellations: Cancellations,
     pub holds: Holds,
+    pub expiry: Expiry,
     pub monitoring: Monitoring,
     /// A random name of this process.
     pub process_id: String,
@@ -98,6 +102,7 @@ impl Server {
         let shared = Arc::new(Shared {
             store: Arc::new(options.store),
             allow_inspect: options.allow_inspect,
+            expiry: Expiry::new(options.retention),
             layout: KeyLayout::new(options.prefix),
             authenticator: Authenticator::new(options.login),
             call_permits: Semaphore::new(MAX_CALLS),

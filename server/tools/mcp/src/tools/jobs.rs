@@ -1,9 +1,9 @@
 //! `add_job`, `complete_job` and `fail_job`. Each can be repeated: the job's ID or token shows an earlier success.
 
 use jiff::Timestamp;
-use proto::etcdserverpb::TxnRequest;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 
 use super::{Access, Tool};
 use crate::{
@@ -13,8 +13,12 @@ use crate::{
     error::{Code, Error, Result, check_range},
     handle::Handle,
     layout::check_name,
-    limits::{ATTEMPTS_RANGE, DEFAULT_ATTEMPTS, MAX_JOB_TEXT_BYTES, RETRY_DELAY_RANGE},
+    limits::{
+        ATTEMPTS_RANGE, DEFAULT_ATTEMPTS, IDEMPOTENCY_KEY_SIZE_RANGE, MAX_JOB_TEXT_BYTES,
+        RETRY_DELAY_RANGE,
+    },
     queue::{DEAD, DONE, Job, OPEN, Queue, TAKEN},
+    record::IdempotencyRecord,
     txn,
 };
 
@@ -35,7 +39,7 @@ pub(super) struct AddJob {
     payload: String,
     /// With your own ID, the job is added only once, even if you repeat the call. Jobs are taken in the alphabetical order of their IDs, so 10 before 2.
     id: Option<String>,
-    /// Used as the ID, if there is none.
+    /// A random string. If you repeat the call with it within ten minutes, you get the same answer and no second job.
     idempotency_key: Option<String>,
     /// After this many failed or abandoned attempts, the job becomes a dead letter.
     #[serde(default = "default_attempts")]
@@ -60,7 +64,8 @@ impl Tool for AddJob {
     const TITLE: &'static str = "Add a job";
     const DESCRIPTION: &'static str = "Add a job to a work queue, for any agent to take. \
         With the ID of a dead letter, it queues that job again. \
-        To see the jobs, call list with space \"jobs\" and the prefix QUEUE/open/, QUEUE/done/ or QUEUE/dead/.";
+        To see the jobs, call list with space \"jobs\" and the prefix QUEUE/open/, QUEUE/done/ or QUEUE/dead/. \
+        Finished jobs expire, so read their results soon.";
     const ACCESS: Access = Access::ChangesJobs;
     const IS_IDEMPOTENT: bool = false;
 
@@ -69,6 +74,7 @@ impl Tool for AddJob {
     async fn run(self, call: &Call) -> Result<Added> {
         let queue = Queue::new(call, &self.queue)?;
         check_text("payload", &self.payload)?;
+        let mut record = self.record(call)?;
         let job = Job {
             payload: self.payload,
             max_attempts: Some(check_range(
@@ -78,8 +84,7 @@ impl Tool for AddJob {
             )?),
             ..Job::default()
         };
-        let own_id = self.id.or(self.idempotency_key);
-        let has_new_id = own_id.is_none();
+        let has_new_id = self.id.is_none();
         // The time comes first, so that such jobs are taken in the order in which they were added.
         let new_id = || {
             format!(
@@ -88,30 +93,58 @@ impl Tool for AddJob {
                 rand::random::<u32>()
             )
         };
-        let id = own_id.unwrap_or_else(new_id);
+        let mut id = self.id.unwrap_or_else(new_id);
         check_name("id", &id)?;
 
         let [open, done, dead] = [OPEN, DONE, DEAD].map(|folder| queue.key(folder, &id));
-        let request = TxnRequest {
-            compare: vec![txn::has_revision(&open, 0), txn::has_revision(&done, 0)],
-            success: vec![txn::put(&open, job.encode(), 0), txn::delete(&dead)],
-            failure: vec![txn::get(&done)],
+        if let Some(record) = &mut record {
+            record.job_id = Some(id.clone());
+        }
+        let change = Change {
+            key: &open,
+            effect: Effect::Put(job.encode()),
+            others: vec![(dead, Effect::Delete)],
+            conditions: vec![txn::has_revision(&open, 0), txn::has_revision(&done, 0)],
+            fence_key: Some(&done),
+            record: record.as_ref(),
         };
-        let response = call.txn(request).await?.response;
-        let is_done = response
-            .responses
-            .into_iter()
-            .any(|read| txn::into_key_value(read).is_some());
+        let refusal = change.commit(call).await?.err();
+        if let Some(record) = record.filter(|_| has_new_id && refusal.is_none()) {
+            id = record.stored_job_id(call).await?;
+        }
+
+        let is_done = refusal
+            .as_ref()
+            .is_some_and(|refusal| refusal.fence_claim.is_some());
         Ok(Added {
             id,
             // Only an attempt whose answer was lost can have used a new ID.
-            added: response.succeeded || has_new_id,
+            added: refusal.is_none() || has_new_id,
             state: if is_done {
                 JobState::Done
             } else {
                 JobState::Open
             },
         })
+    }
+}
+
+impl AddJob {
+    fn record(&self, call: &Call) -> Result<Option<IdempotencyRecord>> {
+        // Unlike the other tools, this one takes keys of any length.
+        let key = self.idempotency_key.as_ref().map(|key| {
+            if key.is_empty() || IDEMPOTENCY_KEY_SIZE_RANGE.contains(&key.len()) {
+                key.clone()
+            } else {
+                hex::encode(Sha256::digest(key))
+            }
+        });
+        IdempotencyRecord::new(
+            call,
+            Self::NAME,
+            key.as_deref(),
+            &(&self.queue, &self.payload, &self.id, self.max_attempts),
+        )
     }
 }
 
@@ -152,6 +185,7 @@ impl Tool for CompleteJob {
         check_text("result", self.result.as_deref().unwrap_or_default())?;
         let complete = |job: &mut Job| {
             job.result = self.result;
+            job.finished_ms = Some(Timestamp::now().as_millisecond());
             JobState::Done
         };
         end_attempt(call, &self.handle, &[JobState::Done], complete).await
@@ -227,6 +261,8 @@ async fn end_attempt(
     let (queue, id) = Queue::of_handle(call, &handle)?;
     let (open, taken) = (queue.key(OPEN, &id), queue.key(TAKEN, &id));
 
+    // An undo can bring back a job that is finished.
+    let done = queue.key(DONE, &id);
     if let (Some(stored), _) = call.get(&open).await? {
         let mut job = Job {
             token: Some(handle.revision),
@@ -237,6 +273,7 @@ async fn end_attempt(
         others.extend((state.folder() != OPEN).then(|| (open.clone(), Effect::Delete)));
         let mut conditions = handle.conditions(&taken);
         conditions.push(txn::has_revision(&open, stored.mod_revision));
+        conditions.push(txn::has_revision(&done, 0));
         let change = Change {
             key: &taken,
             effect: Effect::Delete,
@@ -247,6 +284,9 @@ async fn end_attempt(
         };
         if change.commit(call).await?.is_ok() {
             call.discard_unused_lease(handle.lease).await;
+            if let JobState::Done = state {
+                call.shared.expiry.count_finished(call, &queue).await;
+            }
             return Ok(Ended { id, state });
         }
     }

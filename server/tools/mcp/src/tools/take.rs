@@ -4,7 +4,7 @@ use std::{collections::HashSet, time::Duration};
 
 use inspect::{Span, State};
 use jiff::Timestamp;
-use proto::mvccpb::KeyValue;
+use proto::{etcdserverpb::TxnRequest, mvccpb::KeyValue};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::Semaphore, time::Instant};
@@ -18,7 +18,7 @@ use crate::{
     holding::{Lifetime, OwnerRecord},
     layout::{Space, check_name},
     limits::{HOLD_RANGE, TTL_RANGE, WAIT_RANGE},
-    queue::{DEAD, Job, OPEN, Queue, TAKEN},
+    queue::{DEAD, DONE, Job, OPEN, Queue, TAKEN},
     server::Shared,
     txn, watch,
 };
@@ -164,7 +164,9 @@ impl TakeJob {
                     continue;
                 }
 
-                if job.attempts_left() == 0 {
+                if let (Some(done), _) = call.get(&queue.key(DONE, id)).await? {
+                    remove_finished(call, &stored, &done).await?;
+                } else if job.attempts_left() == 0 {
                     move_to_dead_letters(call, queue, id, &stored).await?;
                 } else if let Some(job) = self.try_take(call, queue, id, &stored, lifetime).await? {
                     return Ok(Pass::Took(Box::new(job)));
@@ -202,6 +204,7 @@ impl TakeJob {
             ],
             conditions: vec![
                 txn::has_revision(&taken, 0),
+                txn::has_revision(&queue.key(DONE, id), 0),
                 txn::has_revision(&stored.key, stored.mod_revision),
             ],
             fence_key: None,
@@ -233,6 +236,18 @@ impl TakeJob {
             hold_seconds: call.hold(&handle, lifetime),
         }))
     }
+}
+
+/// For a job that is open although it is done, as after an undo.
+async fn remove_finished(call: &Call, open: &KeyValue, done: &KeyValue) -> Result<()> {
+    let request = TxnRequest {
+        compare: [open, done]
+            .map(|kv| txn::has_revision(&kv.key, kv.mod_revision))
+            .into(),
+        success: vec![txn::delete(&open.key)],
+        failure: Vec::new(),
+    };
+    call.txn(request).await.map(drop)
 }
 
 /// For a job whose last attempt has ended without a result or an error.

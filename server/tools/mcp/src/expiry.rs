@@ -1,0 +1,140 @@
+//! Deletes the oldest finished jobs of a queue, as further ones are completed.
+//!
+//! Leases could not do that: their time begins again with each start of a store, and they bound no number.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use inspect::{Cluster, Span, State, Writable};
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use proto::etcdserverpb::TxnRequest;
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, timeout},
+};
+use tracing::warn;
+
+use crate::{
+    call::Call,
+    limits::MAX_SCANS,
+    queue::{DONE, Job, Queue},
+    txn,
+};
+
+/// A sweep reads all finished jobs. So the next one waits for this part of their number, or of their time.
+const SWEEP_DIVISOR: u32 = 10;
+/// How long a call waits for its sweep. Some hosts end the process after each call.
+const SWEEP_WAIT: Duration = Duration::from_secs(1);
+/// Half the default of `--max-txn-ops`.
+const DELETIONS_PER_TXN: usize = 64;
+/// Maximum number of queues whose last sweep is remembered.
+const MAX_QUEUES: usize = 4096;
+
+/// Which finished jobs a queue keeps. Zero means no limit.
+#[derive(Clone, Copy)]
+pub struct Retention {
+    /// The number of the newest ones.
+    pub jobs: u32,
+    /// Their maximum age.
+    pub age: Duration,
+}
+
+pub(crate) struct Expiry {
+    retention: Retention,
+    /// For each queue, the time of its last sweep and the completions since.
+    queues: Mutex<HashMap<Bytes, (Instant, u32)>>,
+    permits: Arc<Semaphore>,
+}
+
+impl Expiry {
+    pub fn new(retention: Retention) -> Self {
+        Self {
+            retention,
+            queues: Mutex::default(),
+            permits: Arc::new(Semaphore::new(MAX_SCANS)),
+        }
+    }
+
+    /// Sweeps the queue if that is due.
+    pub async fn count_finished(&self, call: &Call, queue: &Queue) {
+        let (folder, retention) = (queue.key(DONE, ""), self.retention);
+        if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned()
+            && self.is_due(&folder)
+        {
+            let cluster = call.cluster();
+            let task = tokio::spawn(async move {
+                if let Err(error) = sweep(cluster, &Span::Prefix(folder), retention).await {
+                    warn!(%error, "could not delete the expired jobs");
+                }
+                drop(permit);
+            });
+            let _ = timeout(SWEEP_WAIT, task).await;
+        }
+    }
+
+    fn is_due(&self, folder: &Bytes) -> bool {
+        let Retention { jobs, age } = self.retention;
+        let mut queues = self.queues.lock();
+        if let Some((swept_at, completions)) = queues.get_mut(folder) {
+            *completions = completions.saturating_add(1);
+            if (jobs == 0 || *completions < jobs / SWEEP_DIVISOR)
+                && (age.is_zero() || swept_at.elapsed() < age / SWEEP_DIVISOR)
+            {
+                return false;
+            }
+        }
+        if queues.len() == MAX_QUEUES {
+            queues.clear();
+        }
+        queues.insert(folder.clone(), (Instant::now(), 0));
+        jobs > 0 || !age.is_zero()
+    }
+}
+
+async fn sweep(
+    cluster: Arc<Cluster>,
+    folder: &Span,
+    Retention { jobs, age }: Retention,
+) -> anyhow::Result<()> {
+    let oldest_ms = Timestamp::now().checked_sub(age)?.as_millisecond();
+    let mut newest = BTreeSet::new();
+    let mut pages = State::at(cluster.clone(), folder, None)
+        .await?
+        .pages(folder);
+    while let Some(kvs) = pages.next().await? {
+        let mut expired = Vec::new();
+        for kv in kvs {
+            // A slice of the key would keep its whole page.
+            let version = (kv.mod_revision, Bytes::copy_from_slice(&kv.key));
+            match Job::decode(&kv).finished_ms {
+                Some(finished) if !age.is_zero() && finished < oldest_ms => expired.push(version),
+                Some(_) if jobs > 0 => _ = newest.insert(version),
+                _ => {}
+            }
+            if newest.len() > jobs as usize {
+                expired.extend(newest.pop_first());
+            }
+        }
+
+        // If another process has been faster with one of them, the next sweep gets the others.
+        for versions in expired.chunks(DELETIONS_PER_TXN) {
+            let (compare, success) = versions
+                .iter()
+                .map(|(revision, key)| (txn::has_revision(key, *revision), txn::delete(key)))
+                .unzip();
+            cluster
+                .txn(TxnRequest {
+                    compare,
+                    success,
+                    failure: Vec::new(),
+                })
+                .await?;
+        }
+    }
+    Ok(())
+}
