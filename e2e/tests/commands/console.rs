@@ -171,6 +171,10 @@ fn overview_of_one_endpoint_names_a_dead_member() {
         let tab = Tab::open(servers[0].url(), &[]);
         let shows = |texts: &[&str]| texts.iter().all(|text| tab.get("/").contains(text));
         wait_until("good health", || shows(&["Healthy", "take 1 more failure"]));
+        servers[2].signal("STOP");
+        wait_until("the frozen member", || {
+            shows(&["c: </strong>member", "take no more failures"])
+        });
         servers[2].kill();
         wait_until("the dead member", || {
             shows(&[
@@ -228,7 +232,9 @@ fn save_changes_only_what_was_edited_and_warns_of_broken_json() {
         StoreClient::new(server.url()),
         Tab::open(server.url(), &["--write"]),
     );
-    let revision = store.put(&["k"], b"[1,\n2,\n3]", 0);
+    store.put(&["k"], b"[1,\n2,\n3]", 0);
+    let revision = store.put(&["other"], b"", 0);
+    store.compact(revision);
     let save = attribute_before(&tab.get("/edit?key=k"), "action", "<textarea");
     tab.send("POST", &save, "value=[1,%0D%0A2,%0D%0A3]");
     assert_has(&tab.send("POST", &save, "value=[1,"), "not valid JSON");
@@ -275,7 +281,9 @@ fn restricted_user_sees_its_locks_and_each_claim_once() {
         Ended::of(&mut cairn(server.url(), line)).assert(0, &[]);
     }
     for (user, sees_others) in [("--user=root:pw", true), ("--user=ann:pw", false)] {
-        let page = Tab::open(server.url(), &[user]).get("/live/locks");
+        let tab = Tab::open(server.url(), &[user]);
+        assert_has(&tab.get("/keys?prefix=/"), "/keys?prefix=/app/");
+        let page = tab.get("/live/locks");
         assert_eq!(
             ["/app/lock", "/app/claims/c", "owners", "/other/"].map(|text| page.contains(text)),
             [true, true, false, sees_others],

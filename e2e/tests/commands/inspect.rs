@@ -537,8 +537,8 @@ fn line_after<'a>(text: &'a str, start: &str) -> &'a str {
 #[test]
 fn undo_beyond_the_quota_is_refused_and_outlasts_the_advised_compaction() {
     for kind in [Kind::Cairn, Kind::Etcd, Kind::Etcd34] {
-        let fixture = Fixture::start(kind, &["--quota-backend-bytes=16000000"]);
-        let revision = fixture.fill("/app/", 100, &[7; 100_000]);
+        let fixture = Fixture::start(kind, &["--quota-backend-bytes=5000000"]);
+        let revision = fixture.fill("/app/", 100, &[7; 30_000]);
         let expected = fixture.values("/app/");
         fixture.run("del --prefix /app/").assert(0, &[]);
         // etcd's size follows its commits, and this is one.
@@ -579,7 +579,9 @@ fn deletion_of_all_keys_is_planned_once_and_reverted_exactly() {
 
     let resume = format!("{} --yes", line_after(&shown.output, "this plan: "));
     let twin = Fixture::start(Kind::Cairn, &[]);
-    twin.fill("other", 50, b"v");
+    // It has the same flags and writes. Only the ID of its history differs.
+    twin.store.put(&["/a", "b", "marker"], b"v", 0);
+    twin.run("del --prefix ").assert(0, &[]);
     twin.run(&resume).assert(1, &["another cluster"]);
     let done = fixture
         .run(&resume)

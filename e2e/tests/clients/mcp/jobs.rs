@@ -105,6 +105,13 @@ fn idempotency_key_repeats_an_answer_and_leaves_the_order() {
         let taken =
             mcp.expect_success("take_job", json!({"queue": "q", "holder": "w"}))["job"].take();
         assert_eq!(taken["id"], first["id"]);
+        let add_again = || {
+            mcp.expect_success(
+                "add_job",
+                json!({"queue": "q", "payload": "p", "id": first["id"], "idempotency_key": "b"}),
+            )
+        };
+        assert_eq!(add_again()["added"], false);
         mcp.expect_success(
             "fail_job",
             json!({"handle": taken["handle"], "error": "e", "retry": false}),
@@ -114,6 +121,7 @@ fn idempotency_key_repeats_an_answer_and_leaves_the_order() {
             mcp.expect_success("add_job", job("first", "zzzz-1234")),
             first
         );
+        assert_eq!(add_again()["added"], false);
         mcp.expect_error(
             "idempotency_key_reused",
             "add_job",
@@ -138,7 +146,11 @@ fn finished_jobs_never_run_again_and_expire() {
                 "key",
             )
         };
-        store.put(&["mcp/jobs/q/done/old"], br#"{"finished_ms": 1}"#, 0);
+        store.put(
+            &["mcp/jobs/q/done/old", "mcp/jobs/q/open/old"],
+            br#"{"finished_ms": 1}"#,
+            0,
+        );
         store.put(&["mcp/jobs/q/done/undated"], b"{}", 0);
         for (id, kept) in [("c", "c"), ("b", "b c"), ("a", "a b")] {
             mcp.expect_success("add_job", json!({"queue": "q", "id": id, "payload": "p"}));

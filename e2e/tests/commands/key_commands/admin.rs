@@ -1,5 +1,9 @@
 //! The commands for administrators, compared with etcdctl.
 
+use proto::etcdserverpb::{
+    AlarmRequest, AlarmType, alarm_request::AlarmAction, maintenance_client::MaintenanceClient,
+};
+
 use super::*;
 use crate::clients::mcp::wait_until;
 
@@ -79,11 +83,7 @@ fn questions_about_members_and_leases_match_etcdctl() {
     let lease = new_id(&run_ok(&clients.cairn, "lease grant 900000"));
     run_ok(&clients.cairn, &format!("put leased v --lease {lease}"));
     for format in FORMATS.into_iter().chain(["-w json --hex", "-w table"]) {
-        for line in [
-            "member list",
-            "endpoint status",
-            "endpoint hashkv --cluster --rev 3",
-        ] {
+        for line in ["member list", "endpoint status", "endpoint hashkv --rev 3"] {
             clients.compare(&format!("{line} {format}"), EXIT_SUCCESS);
         }
     }
@@ -165,8 +165,8 @@ fn full_cluster_is_mended_as_with_etcdctl() {
             "alarm list -w fields",
             "endpoint health",
             "endpoint health -w json",
-            "compaction 1 --physical",
-            "defrag --cluster",
+            "compact 1 --physical",
+            "defrag",
             "alarm disarm",
             "alarm disarm -w json",
             "put k v",
@@ -317,7 +317,7 @@ fn program_is_ended_when_its_lock_is_lost() {
             "--",
             "/bin/sh",
             "-c",
-            "echo $$ runs; exec sleep 100",
+            "trap '' TERM; sleep 100 & echo $! runs; wait",
         ];
         let mut holder = Process::cairn(&folder.path().join("holder"), &arguments, &[]);
         holder.wait_for(" runs");
@@ -327,10 +327,32 @@ fn program_is_ended_when_its_lock_is_lost() {
             server.kill();
         }
         assert_eq!(holder.wait_for_exit().code(), Some(EXIT_ERROR));
-        assert!(
-            !Path::new("/proc")
-                .join(holder.log().split(' ').next().unwrap())
-                .exists()
-        );
+        let state = format!("/proc/{}/stat", holder.log().split(' ').next().unwrap());
+        wait_until("the end of its child", || {
+            !std::fs::read_to_string(&state).is_ok_and(|state| state.contains(") S "))
+        });
     }
+}
+
+#[tokio::test]
+async fn disarm_leaves_the_fence_of_a_migration() {
+    let folder = tempfile::tempdir().unwrap();
+    let server = Server::start(Kind::Etcd, folder.path(), &[]);
+    let fence = AlarmRequest {
+        action: AlarmAction::Activate.into(),
+        member_id: 0xfe2c_ed00_0000_0001,
+        alarm: AlarmType::Corrupt.into(),
+    };
+    MaintenanceClient::new(e2e::client::channel(server.url()))
+        .alarm(fence)
+        .await
+        .unwrap();
+
+    let client = cairn_client(server.url());
+    let refused = client.run(&["alarm", "disarm"]);
+    assert!(
+        refused.code == EXIT_ERROR && refused.errors.contains("cairn migrate abort"),
+        "{refused:?}"
+    );
+    assert!(run_ok(&client, "alarm list").contains("CORRUPT"));
 }

@@ -75,7 +75,7 @@ const EXCUSED_COMMANDS: &[(&str, &str)] = &[
     ("etcdctl member add", ONLY_MENTIONED),
     ("etcdctl member remove", ONLY_MENTIONED),
     ("etcdctl member update", ONLY_MENTIONED),
-    ("etcdctl snapshot save", ONLY_MENTIONED),
+    ("cairn snapshot save", ONLY_MENTIONED),
     (
         "kubectl -n prod annotate etcd db --overwrite cairn.dev/recover-quorum=\
          '{\"from\":\"db-0\",\"discard\":[\"db-1\",\"db-2\"],\"acceptSplitRisk\":\"db\"}'",

@@ -143,7 +143,7 @@ impl Fixture {
 
     /// Restores a deleted cluster by hand from a snapshot, with the steps of the troubleshooting page.
     fn restore_from_snapshot(&self) {
-        self.run_doc_command("docs/start/kubernetes.md", "etcdctl snapshot save", &[]);
+        self.run_doc_command("docs/start/kubernetes.md", "cairn snapshot save", &[]);
         self.etcdctl("db", &["put", "late", "yes"]);
         self.run_doc_command("docs/start/kubernetes.md", "delete etcd db", &[]);
         self.wait_no_pods("db");

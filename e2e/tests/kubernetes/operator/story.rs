@@ -226,7 +226,7 @@ impl Fixture {
         assert!(output.contains("OK"), "{output}");
         let greeting = ["get", "greeting", "--print-value-only"];
         assert_eq!(self.etcdctl("db", &greeting), "hello\n");
-        let saved = self.run_doc_command("docs/start/kubernetes.md", "etcdctl snapshot save", &[]);
+        let saved = self.run_doc_command("docs/start/kubernetes.md", "cairn snapshot save", &[]);
         assert!(saved.contains("db.snapshot"), "{saved}");
     }
 

@@ -29,6 +29,9 @@ use super::{
     scratch::ScratchDir,
 };
 
+/// The year 2017. A restore raises the revision by less.
+const SMALLEST_UNIX_TIME: i64 = 1_500_000_000;
+
 /// Opens the snapshot file or the archive that the flags name; `None` if they name neither.
 ///
 /// # Errors
@@ -256,6 +259,13 @@ fn check_start(listings: &[Listing], query: &Query) -> Result<()> {
         .map(|log| if log.until == 0 { i64::MAX } else { log.until })
         .max()
         .unwrap_or(i64::MAX);
+    if let Point::Revision(end) = query.up_to {
+        // The cluster may be ahead of its archive, but not by that much.
+        ensure!(
+            end < revision.saturating_add(SMALLEST_UNIX_TIME),
+            "the archive ends at revision {revision}. A number is a revision: write a Unix time as @{end}"
+        );
+    }
     match query.after {
         Some(Point::Revision(start)) if start > revision => bail!(
             "the start is after revision {revision}, where the archive's log ends. A number is a revision: write a Unix time as @{start}"

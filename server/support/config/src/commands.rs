@@ -102,6 +102,10 @@ fn take_command_name(args: &mut Vec<String>) -> Result<Option<&'static str>, Err
     let mut wants_help = false;
     let mut command_name = None;
     while let Some(index) = find_positional(args, &command_names(), any_command_takes_value) {
+        // etcdctl takes any abbreviation, and its manual uses this one.
+        if args[index] == "compact" {
+            args[index].push_str("ion");
+        }
         match command_names()
             .into_iter()
             .find(|name| *name == args[index])

@@ -208,7 +208,7 @@ pub struct UndoFlags {
     /// Carry out what is left of this saved plan, instead of making one
     #[arg(long, value_name = "FILE")]
     pub resume: Option<PathBuf>,
-    /// Take back the writes of this saved plan
+    /// Revert the writes of this saved plan
     #[arg(long, value_name = "FILE")]
     pub revert: Option<PathBuf>,
     /// The point to return to; with --snapshot by default the end of the file

@@ -145,7 +145,10 @@ impl FlagSpec {
         };
         arg.action(action)
             .value_name(self.value_type.name())
-            .value_parser(move |value: &str| self.value_type.check(value))
+            .value_parser(move |value: &str| {
+                self.value_type
+                    .check(&values::without_unit(self.name, value))
+            })
     }
 
     /// The two columns of the flag's line in the usage text: the syntax, and the description.
@@ -425,6 +428,7 @@ impl Matches {
                 .ok_or_else(|| format!("flag needs an argument: --{name}"))?,
         };
 
+        let value = values::without_unit(name, &value);
         flag.value_type.check(&value).map_err(|problem| {
             format!("invalid argument {value:?} for \"--{name}\" flag: {problem}")
         })?;

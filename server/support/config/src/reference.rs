@@ -12,7 +12,7 @@ const INTRODUCTION: &str = "\
 This page is generated from the tables in `server/support/config`: `CAIRN_WRITE=1 cargo test -p config reference` writes it.
 
 `cairn help COMMAND` prints the help of a command. Flags may stand before or after the command. Turn a boolean off with \
-`--flag=false`. Write durations as `500ms`, `1h30m` or `14d`, and the server's sizes as `1048576`, `2GB` or `512MiB`.
+`--flag=false`. Write durations as `500ms`, `1h30m` or `14d`, and sizes as `1048576`, `2GB` or `512MiB`.
 
 ## The server
 

@@ -48,6 +48,13 @@ pub(crate) enum Health {
     Unknown,
 }
 
+impl Health {
+    /// An etcd stays connected to a peer that is frozen.
+    pub fn is_unproven(&self) -> bool {
+        matches!(self, Self::Connected | Self::Unknown)
+    }
+}
+
 /// What one endpoint has answered.
 pub(crate) struct Endpoint {
     pub url: String,

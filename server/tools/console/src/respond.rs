@@ -24,9 +24,12 @@ use tonic::Code;
 use crate::{
     App,
     frame::{self, Page, Section},
+    pages::locks,
     params::{Link, Params},
     widgets,
 };
+
+const FORBIDDEN: &str = "Your user may not do this";
 
 /// A request, as a page sees it.
 #[derive(Clone)]
@@ -64,6 +67,22 @@ where
     get(
         move |State(app): State<Arc<App>>, RawQuery(query)| async move {
             let page = render(Request::new(&app, query, &[])).await;
+            if let Err(error) = &page
+                && error
+                    .downcast_ref()
+                    .is_some_and(|CallError(status)| status.code() == Code::PermissionDenied)
+                && let Ok(ranges) = locks::own_ranges(&app).await
+            {
+                let body = html! { (widgets::error(error)) (widgets::own_keys(ranges)) (widgets::prefix_form(section)) };
+                return to_response(
+                    &app,
+                    section,
+                    Ok(Outcome::Show(
+                        StatusCode::FORBIDDEN,
+                        Page::new(FORBIDDEN, body),
+                    )),
+                );
+            }
             to_response(
                 &app,
                 section,
@@ -141,9 +160,7 @@ fn to_response(app: &App, section: Section, outcome: Result<Outcome>) -> Respons
             let (status, title) = match error.downcast_ref().map(|CallError(status)| status.code())
             {
                 Some(Code::Unavailable) => (StatusCode::BAD_GATEWAY, "The cluster does not answer"),
-                Some(Code::PermissionDenied) => {
-                    (StatusCode::FORBIDDEN, "Your user may not do this")
-                }
+                Some(Code::PermissionDenied) => (StatusCode::FORBIDDEN, FORBIDDEN),
                 _ => (StatusCode::BAD_REQUEST, "That did not work"),
             };
             let body = html! { (widgets::error(&error)) (widgets::prefix_form(section)) };

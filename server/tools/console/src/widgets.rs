@@ -115,6 +115,16 @@ pub(crate) fn notes(notes: &[String]) -> Markup {
     html! { @for note in notes { p.note { (escape(note.as_bytes())) } } }
 }
 
+/// Links to the keys and prefixes in these ranges.
+pub(crate) fn own_keys(ranges: impl IntoIterator<Item = (bytes::Bytes, bytes::Bytes)>) -> Markup {
+    let links = html! {
+        ul.names { @for (start, end) in ranges {
+            li { @if end.is_empty() { (key_link(&start, 0)) } @else { a href=(Link::to("/keys").with("prefix", &start)) { (name(&start)) } } }
+        } }
+    };
+    card("What your roles may read", links)
+}
+
 /// Lets a user whose roles cover only some keys go to them.
 pub(crate) fn prefix_form(section: Section) -> Markup {
     let path = match section {

@@ -19,8 +19,8 @@ use futures::{
 };
 use proto::{
     cairnpb::{
-        SiteStatus, SiteStatusRequest, UsageRequest, UsageResponse, site_client::SiteClient,
-        usage_client::UsageClient,
+        FollowRequest, SiteStatus, SiteStatusRequest, UsageRequest, UsageResponse,
+        journal_client::JournalClient, site_client::SiteClient, usage_client::UsageClient,
     },
     etcdserverpb::{
         LeaseTimeToLiveRequest, MemberListRequest, RangeRequest, RangeResponse, StatusRequest,
@@ -39,7 +39,7 @@ use tonic::{
 };
 
 use crate::{
-    Compacted, Identity, Metrics, Span, Store, Unanswered, Writable,
+    Compacted, Identity, Metrics, Room, Span, Store, Unanswered, Writable,
     store::{MAX_PAGE_BYTES, PageTooLarge},
 };
 
@@ -159,6 +159,24 @@ impl Cluster {
             MaintenanceClient::new(channel).status(request).await
         })
         .await
+    }
+
+    /// The metrics of each endpoint and member that serves them.
+    async fn fetch_metrics(&self) -> Vec<Metrics> {
+        let Some(members) = &self.pages else {
+            return Vec::new();
+        };
+        let members = members.with_call_timeout(METRICS_TIMEOUT);
+        let list = self.list_members().await.unwrap_or_default();
+        let configured = members
+            .configured()
+            .iter()
+            .map(|member| Metrics::fetch(&members, member));
+        let listed = list
+            .iter()
+            .map(|member| Metrics::fetch_listed(&members, member));
+        let (configured, listed) = join(join_all(configured), join_all(listed)).await;
+        configured.into_iter().chain(listed).flatten().collect()
     }
 
     async fn usage(&self) -> Result<UsageResponse> {
@@ -386,47 +404,26 @@ impl Writable for Cluster {
         }
     }
 
-    async fn free_bytes(&self) -> Option<u64> {
+    async fn room(&self) -> Option<Room> {
         // The status has the quota only from etcd 3.6 on, and only of one member. Any member can raise the alarm.
-        let mut sizes = Vec::from_iter(
-            self.status()
-                .await
-                .map(|status| (status.db_size_quota, status.db_size)),
-        );
-        if let Some(members) = &self.pages {
-            let members = members.with_call_timeout(METRICS_TIMEOUT);
-            let list = self.list_members().await.unwrap_or_default();
-            let (configured, listed) = join(
-                join_all(
-                    members
-                        .configured()
-                        .iter()
-                        .map(|member| Metrics::fetch(&members, member)),
-                ),
-                join_all(
-                    list.iter()
-                        .map(|member| Metrics::fetch_listed(&members, member)),
-                ),
-            )
-            .await;
-            sizes.extend(
-                configured
-                    .iter()
-                    .chain(&listed)
-                    .flatten()
-                    .filter_map(|metrics| {
-                        let gauge = |name| Some(metrics.sum(name, "")? as i64);
-                        gauge("etcd_server_quota_backend_bytes")
-                            .zip(gauge("etcd_mvcc_db_total_size_in_bytes"))
-                    }),
-            );
-        }
+        let (status, pages) = join(self.status(), self.fetch_metrics()).await;
+        let sizes = pages.iter().filter_map(|metrics| {
+            let gauge = |name| Some(metrics.sum(name, "")? as i64);
+            gauge("etcd_server_quota_backend_bytes").zip(gauge("etcd_mvcc_db_total_size_in_bytes"))
+        });
+        let sizes = sizes.chain(status.map(|status| (status.db_size_quota, status.db_size)));
         let free = |(quota, size): (i64, i64)| match quota {
             0 => None,
             ..0 => Some(u64::MAX),
             _ => Some(quota.saturating_sub(size).max(0).unsigned_abs()),
         };
-        sizes.into_iter().filter_map(free).min()
+        Some(Room {
+            free: sizes.filter_map(free).min()?,
+            has_etcd: pages.is_empty()
+                || pages
+                    .iter()
+                    .any(|metrics| metrics.sum("cairn_build_info", "").is_none()),
+        })
     }
 
     async fn free_bytes_by_prefix(&self) -> Vec<(Bytes, u64)> {
@@ -462,13 +459,24 @@ impl Writable for Cluster {
         };
         let header = self.range(probe).await?.header.unwrap_or_default();
 
-        let status = self.call(SiteStatusRequest {}, |channel, request| async {
-            SiteClient::new(channel).status(request).await
-        });
+        let read_status = || {
+            self.call(SiteStatusRequest {}, |channel, request| async {
+                SiteClient::new(channel).status(request).await
+            })
+        };
         let is_hidden = |CallError(status): &CallError| {
             matches!(status.code(), Code::Unimplemented | Code::PermissionDenied)
         };
-        let status = match status.await {
+        let status = match read_status().await {
+            // A history gets its ID when its journal is first opened.
+            Ok(status) if succession::history::ids(&status.histories).is_empty() => {
+                let _ = self
+                    .call(FollowRequest::default(), |channel, request| async {
+                        JournalClient::new(channel).follow(request).await
+                    })
+                    .await;
+                read_status().await?
+            }
             Err(error) if error.downcast_ref().is_some_and(is_hidden) => SiteStatus::default(),
             status => status?,
         };

@@ -36,5 +36,5 @@ pub use metrics::Metrics;
 pub use point::Point;
 pub use source::{Archive, Period, Source};
 pub use space::{Folder, LargeKey, Size, Space};
-pub use store::{Compacted, Identity, Pages, Span, State, Store, Unanswered, Writable};
+pub use store::{Compacted, Identity, Pages, Room, Span, State, Store, Unanswered, Writable};
 pub use traffic::{Rate, Traffic};

@@ -62,11 +62,11 @@ pub trait Writable: Store {
     /// The remaining seconds of a lease; `None` if it does not exist.
     async fn time_to_live(&self, lease: i64) -> Result<Option<i64>>;
 
-    /// Which cluster answers. It needs only the permission to read `span`.
+    /// Which cluster answers. A history gets its ID if it has none. It needs only the permission to read `span`.
     async fn identity(&self, span: &Span) -> Result<Identity>;
 
     /// What the quota leaves of the fullest member; `None` if no member shows that.
-    async fn free_bytes(&self) -> Option<u64>;
+    async fn room(&self) -> Option<Room>;
 
     /// What the limit `storedBytes` leaves of each prefix that has one. Only root may read that.
     async fn free_bytes_by_prefix(&self) -> Vec<(Bytes, u64)>;
@@ -81,6 +81,14 @@ pub struct Identity {
     pub lineage: Vec<String>,
     /// Its newest revision.
     pub revision: i64,
+}
+
+/// What a cluster's quota leaves.
+pub struct Room {
+    /// The free bytes.
+    pub free: u64,
+    /// Whether a member may be an etcd, whose keys take more space.
+    pub has_etcd: bool,
 }
 
 /// A write got no answer.

@@ -157,11 +157,14 @@ impl Writable for MemoryStore {
         self.run_with_faults(&request)
     }
 
-    async fn free_bytes(&self) -> Option<u64> {
-        Some(if self.faults.lock().is_full {
-            0
-        } else {
-            1 << 30
+    async fn room(&self) -> Option<Room> {
+        Some(Room {
+            free: if self.faults.lock().is_full {
+                0
+            } else {
+                1 << 30
+            },
+            has_etcd: false,
         })
     }
 

@@ -8,12 +8,10 @@ mod apply;
 mod check;
 mod file;
 mod origin;
+mod saved;
 mod unanswered;
 
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{path::PathBuf, sync::Arc};
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
@@ -30,6 +28,8 @@ use crate::{Difference, Differences, Span, State, Writable, store::TooOld, text:
 pub const NAMED_KEYS: usize = 20;
 /// Maximum number of leases whose existence is remembered.
 const MAX_KNOWN_LEASES: usize = 100_000;
+/// A read at this revision gets the newest one, which no compaction takes away.
+const NEWEST: i64 = 0;
 const OTHER_HISTORY_HINT: &str = "Check the endpoints and the backup. To use it anyway, run 'cairn undo' with --other-history, \
                                   or set to.history in an EtcdRestore";
 
@@ -170,7 +170,7 @@ pub struct Plan {
     pub planned_at: i64,
     /// The keys that it covers.
     pub span: Span,
-    /// Whether it takes back the writes of another plan.
+    /// Whether it reverts the writes of another plan.
     pub is_revert: bool,
     /// What it will do.
     pub summary: Summary,
@@ -178,10 +178,7 @@ pub struct Plan {
     pub written: u64,
     /// The size of the remaining writes in transactions.
     bytes: usize,
-    /// The plan that has taken back the writes of earlier runs.
-    reverted_by: Option<PathBuf>,
     cluster: Arc<dyn Writable>,
-    origin: Origin,
     file: PlanFile,
 }
 
@@ -212,7 +209,7 @@ impl Plan {
         let planned_at = options.planned_at.unwrap_or(present.revision);
         let header = Header {
             id: rand::random(),
-            origin: origin.clone(),
+            origin,
             name: span.name().clone(),
             is_prefix: matches!(span, Span::Prefix(_)),
             to_revision: past.revision,
@@ -230,7 +227,7 @@ impl Plan {
             }
         }
         file.finish()?;
-        let plan = Self::load(file, cluster, origin)?;
+        let plan = Self::load(file, cluster)?;
 
         // After the deletion of all keys nothing is left to compare, and nothing to lose.
         ensure!(
@@ -240,104 +237,8 @@ impl Plan {
         Ok(plan)
     }
 
-    /// Opens a saved plan, to carry out its rest.
-    ///
-    /// # Errors
-    /// [`OtherCluster`]; the file is damaged or in use; its writes were reverted; or the cluster fails.
-    pub async fn resume(
-        path: &Path,
-        cluster: Arc<dyn Writable>,
-        allows_other_history: bool,
-    ) -> Result<Self> {
-        let plan = Self::open(path, cluster, allows_other_history).await?;
-        let revert = plan_path(plan.file.folder(), plan.revert_id());
-        if revert.exists()
-            && Self::open(&revert, plan.cluster.clone(), allows_other_history)
-                .await?
-                .written
-                > 0
-        {
-            ensure!(
-                plan.summary.writes() > 0,
-                "this plan was carried out, and then reverted. To write its keys again, run 'cairn undo' with --revert {}",
-                revert.display()
-            );
-            return Ok(Self {
-                reverted_by: Some(revert),
-                ..plan
-            });
-        }
-        Ok(plan)
-    }
-
-    /// The plan that takes back exactly the writes of a saved one. If that has begun, it is continued.
-    ///
-    /// # Errors
-    /// As for [`Plan::resume`].
-    pub async fn revert(
-        path: &Path,
-        cluster: Arc<dyn Writable>,
-        allows_other_history: bool,
-    ) -> Result<Self> {
-        let undone = Self::open(path, cluster.clone(), allows_other_history).await?;
-        let (folder, id) = (undone.file.folder(), undone.revert_id());
-        if plan_path(folder, id).exists() {
-            return Self::resume(&plan_path(folder, id), cluster, allows_other_history).await;
-        }
-
-        let origin = Origin::read_current(&cluster, &undone.span).await?;
-        let header = Header {
-            id,
-            to_revision: undone.planned_at,
-            planned_at: origin.revision,
-            origin: origin.clone(),
-            is_revert: true,
-            ..undone.file.header.clone()
-        };
-        let mut file = PlanFile::create(folder, header)?;
-        let mut leases = Leases::new(&*cluster);
-        for entry in undone.file.entries() {
-            let file::Entry {
-                step,
-                outcome: Outcome::Written(revision),
-                ..
-            } = entry?
-            else {
-                continue;
-            };
-            let inverse = Step {
-                key: step.key,
-                guard: step.wanted.as_ref().map_or(0, |_| revision),
-                wanted: step.replaced,
-                replaced: step.wanted,
-            };
-            file.push(&inverse, leases.check(&inverse).await?)?;
-        }
-        file.finish()?;
-        Self::load(file, cluster, origin)
-    }
-
-    async fn open(
-        path: &Path,
-        cluster: Arc<dyn Writable>,
-        allows_other_history: bool,
-    ) -> Result<Self> {
-        let file = PlanFile::open(path)?;
-        let origin = file.header.origin.clone();
-        let mut plan = Self::load(file, cluster, origin)?;
-        if allows_other_history {
-            plan.origin = Origin::read_current(&plan.cluster, &plan.span).await?;
-        }
-        plan.origin.check(&plan.cluster, &plan.span).await?;
-
-        if plan.find_sent(&mut plan.sent_entries()?).await? {
-            return Self::load(plan.file, plan.cluster, plan.origin);
-        }
-        Ok(plan)
-    }
-
     /// Reads the whole file, so damage shows before the first write.
-    fn load(file: PlanFile, cluster: Arc<dyn Writable>, origin: Origin) -> Result<Self> {
+    fn load(file: PlanFile, cluster: Arc<dyn Writable>) -> Result<Self> {
         let (mut summary, mut written, mut bytes) = (Summary::default(), 0, 0);
         for entry in file.entries() {
             let file::Entry { step, outcome, .. } = entry?;
@@ -372,21 +273,19 @@ impl Plan {
             summary,
             written,
             bytes,
-            reverted_by: None,
+
             cluster,
-            origin,
             file,
         })
+    }
+
+    fn origin(&self) -> &Origin {
+        &self.file.header.origin
     }
 
     /// What names the plan, and its file.
     pub fn id(&self) -> u64 {
         self.file.header.id
-    }
-
-    /// The same writes always get the same revert, so a repeated command takes nothing back twice.
-    fn revert_id(&self) -> u64 {
-        (self.id().rotate_left(32) ^ self.written).wrapping_mul(0x9e37_79b9_7f4a_7c15)
     }
 
     /// Lets the plan outlast this process, and returns its path.
@@ -398,8 +297,18 @@ impl Plan {
         Ok(self.file.path.clone())
     }
 
+    /// Like [`Plan::save`], for a plan that is meant to run. It does not expire before its end.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn save_until_done(&mut self) -> Result<PathBuf> {
+        let path = self.save()?;
+        self.file.mark_as_wanted()?;
+        Ok(path)
+    }
+
     /// What a person should know before the writes, in sentences.
-    pub fn warnings(&self) -> Vec<String> {
+    pub fn warnings(&self) -> Vec<&'static str> {
         let is_foreign = self.to_revision > self.planned_at;
         let warnings = [
             (
@@ -407,7 +316,7 @@ impl Plan {
                 "The source has a later revision than the cluster. Check that it is of this cluster.",
             ),
             (
-                self.file.header.origin.revision != self.planned_at,
+                self.origin().revision != self.planned_at,
                 "The revision of the first plan is compacted, so keys that were deleted since are recreated too.",
             ),
             (
@@ -415,12 +324,9 @@ impl Plan {
                 "This takes several transactions, so clients will see some keys return before others.",
             ),
         ];
-        let reverted = self.reverted_by.as_ref().map(|path| format!("The earlier writes were reverted. To write those keys again, run 'cairn undo' with --revert {}", path.display()));
         warnings
             .into_iter()
-            .filter(|(applies, _)| *applies)
-            .map(|(_, text)| text.to_owned())
-            .chain(reverted)
+            .filter_map(|(applies, text)| applies.then_some(text))
             .collect()
     }
 }
@@ -437,6 +343,7 @@ async fn decide(
         wanted: difference.before.as_ref().map(Value::from),
         replaced: difference.after.as_ref().map(Value::from),
         guard: difference.after.map_or(0, |kv| kv.mod_revision),
+        guarded_since: planned_at,
     };
     let has_lease = step
         .wanted

@@ -22,7 +22,7 @@ use tracing::warn;
 use crate::{
     call::Call,
     limits::MAX_SCANS,
-    queue::{DONE, Job, Queue},
+    queue::{DONE, Job, OPEN, Queue},
     txn,
 };
 
@@ -30,8 +30,8 @@ use crate::{
 const SWEEP_DIVISOR: u32 = 10;
 /// How long a call waits for its sweep. Some hosts end the process after each call.
 const SWEEP_WAIT: Duration = Duration::from_secs(1);
-/// Half the default of `--max-txn-ops`.
-const DELETIONS_PER_TXN: usize = 64;
+/// Each takes two operations, so this is half the default of `--max-txn-ops`.
+const DELETIONS_PER_TXN: usize = 32;
 /// Maximum number of queues whose last sweep is remembered.
 const MAX_QUEUES: usize = 4096;
 
@@ -66,9 +66,9 @@ impl Expiry {
         if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned()
             && self.is_due(&folder)
         {
-            let cluster = call.cluster();
+            let (cluster, open) = (call.cluster(), queue.key(OPEN, ""));
             let task = tokio::spawn(async move {
-                if let Err(error) = sweep(cluster, &Span::Prefix(folder), retention).await {
+                if let Err(error) = sweep(cluster, &Span::Prefix(folder), &open, retention).await {
                     warn!(%error, "could not delete the expired jobs");
                 }
                 drop(permit);
@@ -99,6 +99,7 @@ impl Expiry {
 async fn sweep(
     cluster: Arc<Cluster>,
     folder: &Span,
+    open_folder: &[u8],
     Retention { jobs, age }: Retention,
 ) -> anyhow::Result<()> {
     let oldest_ms = Timestamp::now().checked_sub(age)?.as_millisecond();
@@ -123,10 +124,16 @@ async fn sweep(
 
         // If another process has been faster with one of them, the next sweep gets the others.
         for versions in expired.chunks(DELETIONS_PER_TXN) {
-            let (compare, success) = versions
+            let compare = versions
                 .iter()
-                .map(|(revision, key)| (txn::has_revision(key, *revision), txn::delete(key)))
-                .unzip();
+                .map(|(revision, key)| txn::has_revision(key, *revision))
+                .collect();
+            // An undo may have opened the job again. Without its result, it would run twice.
+            let open = |done: &Bytes| [open_folder, &done[folder.name().len()..]].concat().into();
+            let success = versions
+                .iter()
+                .flat_map(|(_, key)| [txn::delete(key), txn::delete(&open(key))])
+                .collect();
             cluster
                 .txn(TxnRequest {
                     compare,

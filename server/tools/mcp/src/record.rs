@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use proto::{etcdserverpb::TxnRequest, mvccpb::KeyValue};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
@@ -12,7 +12,7 @@ use crate::{
     change::AppliedChange,
     error::{Code, Error, Result, check_range},
     limits::IDEMPOTENCY_KEY_SIZE_RANGE,
-    txn,
+    record_lease, txn,
 };
 
 /// The idempotency record of one call. It may not exist in the store yet.
@@ -20,8 +20,8 @@ pub(crate) struct IdempotencyRecord {
     pub key: Bytes,
     /// The SHA-256 of the tool's name and arguments.
     call_digest: String,
-    /// The ID that this call has chosen for a job.
-    pub job_id: Option<String>,
+    /// The answer, if it does not follow from the arguments and the revision.
+    pub answer: Option<serde_json::Value>,
 }
 
 /// The stored value of a record. Together with the arguments and the revision, it is enough to rebuild the answer.
@@ -31,7 +31,7 @@ struct StoredRecord {
     call: String,
     lease: i64,
     ttl_seconds: i64,
-    job_id: Option<String>,
+    answer: Option<serde_json::Value>,
 }
 
 impl IdempotencyRecord {
@@ -69,7 +69,7 @@ impl IdempotencyRecord {
         Ok(Some(Self {
             key: call.layout().record_key(&id),
             call_digest: digest(json!([tool, arguments])),
-            job_id: None,
+            answer: None,
         }))
     }
 
@@ -77,25 +77,39 @@ impl IdempotencyRecord {
     pub fn encode(&self, lease: Lease) -> Bytes {
         let mut value =
             json!({"call": self.call_digest, "lease": lease.id, "ttl_seconds": lease.ttl_seconds});
-        if let Some(id) = &self.job_id {
-            value["job_id"] = json!(id);
+        if let Some(answer) = &self.answer {
+            value["answer"] = answer.clone();
         }
         value.to_string().into()
     }
 
-    /// The ID that the first call has chosen for its job.
-    pub async fn stored_job_id(&self, call: &Call) -> Result<String> {
+    /// Writes the record of a call that has succeeded without a change.
+    pub async fn save(&self, call: &Call) -> Result<()> {
+        let request = TxnRequest {
+            compare: vec![txn::has_revision(&self.key, 0)],
+            success: vec![txn::put(
+                &self.key,
+                self.encode(Lease::default()),
+                record_lease::find_or_grant(call).await?,
+            )],
+            failure: Vec::new(),
+        };
+        call.txn(request).await.map(drop)
+    }
+
+    /// The answer of the first call.
+    pub async fn stored_answer<T: DeserializeOwned>(&self, call: &Call) -> Result<T> {
         let (stored, _) = call.get(&self.key).await?;
-        let id = stored.and_then(|kv| {
+        let answer = stored.and_then(|kv| {
             serde_json::from_slice::<StoredRecord>(&kv.value)
                 .ok()?
-                .job_id
+                .answer
         });
-        id.ok_or_else(|| {
+        serde_json::from_value(answer.unwrap_or_default()).map_err(|_| {
             Error::new(
                 Code::OutcomeUnknown,
-                "the job was added earlier, and the record with its ID has just expired",
-                "Do not add it again. Call list with space \"jobs\" to find it.",
+                "this call succeeded earlier, and the record of its answer has just expired",
+                "Do not repeat it. Call list to see its result.",
             )
         })
     }

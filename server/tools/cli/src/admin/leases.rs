@@ -196,7 +196,14 @@ async fn keep_alive(session: &Session<'_>, id: i64) -> Result {
         );
     }
 
-    keep_renewing(session, &cluster, renew(&cluster, id).await?, report).await?;
+    keep_renewing(
+        session,
+        &cluster,
+        renew(&cluster, id).await?,
+        Duration::ZERO,
+        report,
+    )
+    .await?;
     if session.printer.format == Format::Simple {
         print(&format!("lease {id:016x} expired or revoked.\n"))?;
     }
@@ -222,11 +229,12 @@ pub(super) async fn renew(cluster: &Cluster, id: i64) -> anyhow::Result<Renewal>
         .await
 }
 
-/// Returns when the lease has ended, and fails as soon as it may have.
+/// Returns when the lease has ended, and fails `margin` before it may end.
 pub(super) async fn keep_renewing(
     session: &Session<'_>,
     cluster: &Cluster,
     (mut response, mut sent): Renewal,
+    margin: Duration,
     report: impl Fn(pb::LeaseKeepAliveResponse) -> Result,
 ) -> Result {
     let (id, ttl) = (
@@ -256,7 +264,7 @@ pub(super) async fn keep_renewing(
                 sleep(RETRY_DELAY).await;
             }
         };
-        let renewal = timeout_at(sent + ttl, attempts).await;
+        let renewal = timeout_at(sent + ttl - margin, attempts).await;
         (response, sent) = renewal
             .map_err(|_| failure.context(format!("lease {id:016x} could not be renewed")))?;
     }

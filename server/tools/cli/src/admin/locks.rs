@@ -1,6 +1,6 @@
 //! `cairn lock` and `elect`, with the keys of etcd's clients: each candidate has `NAME/LEASE`, and the oldest one wins.
 
-use std::{ffi::OsStr, os::unix::ffi::OsStrExt, process::Stdio, time::Duration};
+use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt, process::Stdio, time::Duration};
 
 use anyhow::{Context, anyhow};
 use bytes::Bytes;
@@ -29,8 +29,11 @@ use crate::inspect::connect_with;
 
 /// The TTL of a candidate's lease, as in etcdctl.
 const DEFAULT_TTL_SECONDS: i64 = 60;
-/// A program that has lost its lock is killed this long after SIGTERM.
-const KILL_DELAY: Duration = Duration::from_secs(2);
+/// A program gets SIGTERM this part of the TTL before its lease may end, and SIGKILL at that end.
+const KILL_DELAY_DIVISOR: u32 = 10;
+const MAX_KILL_DELAY: Duration = Duration::from_secs(2);
+/// A watch at a frozen member is silent, so the keys are also read at this interval.
+const READ_INTERVAL: Duration = Duration::from_secs(3);
 
 pub(super) async fn lock(session: &Session<'_>) -> Result {
     let ttl = Some(session.command.integer("ttl")).filter(|ttl| *ttl > 0);
@@ -94,7 +97,7 @@ async fn read(cluster: &Cluster, request: pb::RangeRequest) -> anyhow::Result<pb
     }
 }
 
-/// Returns the revision of the first change after this one, or `None` if the watch has failed.
+/// Returns the revision of the first change after this one, or `None` if the watch has failed or was silent.
 async fn wait_for_change(cluster: &Cluster, span: &Span, after: i64) -> Option<i64> {
     let change = async {
         cluster
@@ -107,8 +110,8 @@ async fn wait_for_change(cluster: &Cluster, span: &Span, after: i64) -> Option<i
             .into_iter()
             .next()?
             .kv
-    }
-    .await;
+    };
+    let change = timeout(READ_INTERVAL, change).await.ok()?;
     if change.is_none() {
         sleep(RETRY_DELAY).await;
     }
@@ -240,7 +243,15 @@ async fn compete(session: &Session<'_>, value: Bytes, ttl: i64, program: &[Bytes
         cluster,
         key: [queue.name(), format!("{id:x}").as_bytes()].concat().into(),
     };
-    let renewals = keep_renewing(session, cluster, renew(cluster, id).await?, |_| Ok(()));
+    let kill_delay =
+        MAX_KILL_DELAY.min(Duration::from_secs(ttl.unsigned_abs()) / KILL_DELAY_DIVISOR);
+    let renewals = keep_renewing(
+        session,
+        cluster,
+        renew(cluster, id).await?,
+        kill_delay,
+        |_| Ok(()),
+    );
 
     let mut signals = ShutdownSignals::listen()?;
     let mut child = None;
@@ -260,12 +271,8 @@ async fn compete(session: &Session<'_>, value: Bytes, ttl: i64, program: &[Bytes
         result = work => result,
     };
 
-    // Another client may hold the lock by now.
     if let Some(child) = &mut child {
-        terminate(child);
-        if timeout(KILL_DELAY, child.wait()).await.is_err() {
-            let _ = child.kill().await;
-        }
+        end_program(child, kill_delay).await;
     }
     if let Err(error) = cluster
         .call(
@@ -274,6 +281,7 @@ async fn compete(session: &Session<'_>, value: Bytes, ttl: i64, program: &[Bytes
         )
         .await
         && result.is_ok()
+        && !error.to_string().contains("lease not found")
     {
         eprintln!("Warning: the next holder may wait for up to {ttl} s: {error}");
     }
@@ -309,9 +317,42 @@ async fn hold(
     }
 }
 
-/// Does nothing if the program has ended.
-fn terminate(child: &Child) {
-    if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id as i32)) {
-        let _ = kill_process(pid, Signal::TERM);
+/// Ends a program that still runs, and all that it has started. In a process group of its own, it would lose the terminal.
+async fn end_program(child: &mut Child, kill_delay: Duration) {
+    if let Some(id) = child.id() {
+        let processes = signal_with_descendants(vec![id as i32], Signal::TERM);
+        sleep(kill_delay).await;
+        signal_with_descendants(processes, Signal::KILL);
+        let _ = child.kill().await;
     }
+}
+
+/// Returns the processes that got the signal.
+fn signal_with_descendants(mut processes: Vec<i32>, signal: Signal) -> Vec<i32> {
+    let id_and_parent = |entry: fs::DirEntry| {
+        let status = fs::read_to_string(entry.path().join("status")).ok()?;
+        let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
+        entry
+            .file_name()
+            .to_str()?
+            .parse()
+            .ok()
+            .zip(parent.trim().parse().ok())
+    };
+    let mut others: Vec<(i32, i32)> = fs::read_dir("/proc")
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(id_and_parent)
+        .collect();
+    while let Some(position) = others
+        .iter()
+        .position(|(_, parent)| processes.contains(parent))
+    {
+        processes.push(others.swap_remove(position).0);
+    }
+    for pid in processes.iter().filter_map(|id| Pid::from_raw(*id)) {
+        let _ = kill_process(pid, signal);
+    }
+    processes
 }

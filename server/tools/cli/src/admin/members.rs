@@ -221,6 +221,22 @@ pub(super) async fn run_alarm(session: &Session<'_>) -> Result {
         .read(pb::AlarmRequest::default(), rpc!(MaintenanceClient, alarm))
         .await?;
     if session.command.name == "disarm" {
+        for alarm in &response.alarms {
+            let of_site =
+                succession::Fence::of_alarm(alarm.alarm, alarm.member_id).map(|_| "standby cancel");
+            let of_migration = cutover::Fence::of_member(alarm.member_id).map(|_| "migrate abort");
+            if let Some(command) = of_site
+                .or(of_migration)
+                .filter(|_| alarm.alarm() == pb::AlarmType::Corrupt)
+            {
+                return Err(CommandError::new(
+                    FAILED,
+                    format!(
+                        "this cluster is fenced, and another one may accept writes. No alarm was disarmed: 'cairn {command}' lifts the fence if that is safe"
+                    ),
+                ));
+            }
+        }
         for pb::AlarmMember { member_id, alarm } in std::mem::take(&mut response).alarms {
             let request = pb::AlarmRequest {
                 action: AlarmAction::Deactivate.into(),

@@ -149,7 +149,7 @@ async fn confirm(plan: &mut Plan, flags: &UndoFlags) -> anyhow::Result<()> {
             format_error(&error)
         ),
         Err(error) => {
-            advise_resume(&plan.save()?, &error);
+            advise_resume(&plan.save_until_done()?, &error);
             return Err(error);
         }
     }
@@ -176,7 +176,7 @@ async fn apply(plan: Plan, path: &Path, progress: &Progress) -> anyhow::Result<(
 fn advise_resume(path: &Path, error: &anyhow::Error) {
     if error.is::<NoRoom>() {
         note!(
-            "The saved plan has all its values. So you may run 'cairn compaction' and 'cairn defrag', if you need no other history."
+            "The saved plan has the values of all keys that it writes. So you may run 'cairn compaction' and 'cairn defrag', if you need no other history."
         );
     }
     note!(
@@ -237,25 +237,46 @@ pub(super) fn plan_folder(source: &SourceFlags) -> anyhow::Result<PathBuf> {
 
 /// Opens the saved plan that the flags name, or else makes one.
 async fn find_plan(command: &Inspect, flags: &UndoFlags) -> anyhow::Result<Plan> {
-    let opened = match (&flags.resume, &flags.revert) {
-        (None, None) => return make_plan(command, flags).await,
-        // A revert resumes by itself.
-        (_, Some(path)) => {
-            Plan::revert(path, Arc::new(connect(command)?), flags.other_history).await
-        }
-        (Some(path), None) => {
-            Plan::resume(path, Arc::new(connect(command)?), flags.other_history).await
-        }
+    // A revert that has stopped is resumed by its own file.
+    let (path, inverts) = match (&flags.resume, &flags.revert) {
+        (Some(path), reverted) if reverted.as_ref() != Some(path) => (path, false),
+        (_, Some(path)) => (path, true),
+        _ => return make_plan(command, flags).await,
     };
-    if opened
-        .as_ref()
-        .is_err_and(anyhow::Error::is::<OtherCluster>)
-    {
-        note!("If this cluster has replaced the plan's own, add --other-history.");
-    }
+    let cluster = Arc::new(connect(command)?);
+    let opened = if inverts {
+        Plan::revert(path, cluster.clone()).await
+    } else {
+        Plan::resume(path, cluster.clone()).await
+    };
+    let plan = match opened {
+        Err(error) if error.is::<OtherCluster>() && flags.other_history => {
+            Plan::transfer(path, cluster, inverts).await?
+        }
+        Err(error) if error.is::<OtherCluster>() => {
+            bail!("{error}. With --other-history, the new plan gets the values of this one")
+        }
+        opened => opened?,
+    };
+    ensure!(
+        flags.revert.is_none() || plan.is_revert,
+        "give either --resume or --revert"
+    );
 
-    // The flags of the first command may stay, but they cannot narrow its plan.
-    let plan = opened?;
+    // The flags of the first command may stay, but they cannot change its plan.
+    if let (Some(Point::Revision(revision)), false) =
+        (parse_point("to", flags.to.as_ref())?, plan.is_revert)
+    {
+        ensure!(
+            revision == plan.to_revision,
+            "the saved plan returns to revision {}, and cannot be changed",
+            plan.to_revision
+        );
+    }
+    ensure!(
+        flags.leases != LeasedKeys::Detach || plan.summary.of(Action::SkipLeased).count == 0,
+        "the saved plan skips keys with a lease: leave out --leases, or make a new one"
+    );
     let has_keys = flags.keys.key.is_some() || flags.keys.prefix.is_some();
     ensure!(
         !has_keys || to_span(&flags.keys) == plan.span,
@@ -323,7 +344,7 @@ fn describe_plan(plan: &Plan) -> String {
             )
         }
         0 => format!("Nothing to write: all keys that differ in {span} are skipped.\n"),
-        _ if plan.is_revert => format!("Plan: take back the writes of an undo in {span}.\n"),
+        _ if plan.is_revert => format!("Plan: revert the writes of an undo in {span}.\n"),
         _ => format!("Plan: return {span} from revision {from} to revision {to}.\n"),
     };
     if plan.written > 0 {

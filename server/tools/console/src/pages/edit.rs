@@ -1,12 +1,10 @@
 //! Creates, edits and deletes a key. Each write is a compare-and-swap on the revision that the form was made from.
 
-use std::sync::Arc;
-
 use anyhow::{Result, ensure};
 use axum::http::StatusCode;
 use bytes::Bytes;
 use inspect::{
-    Span, State, Writable,
+    Span, Store, Writable,
     text::{escape, escape_lines},
     value::{self, Secrets, Shown},
 };
@@ -71,8 +69,12 @@ fn check_console(app: &App, query: &Params) -> Result<()> {
 /// What is wrong with a text that replaces a JSON object or array, or begins like one.
 fn find_json_error(before: Option<&str>, text: &str) -> Option<serde_json::Error> {
     let parse = serde_json::from_str::<serde_json::Value>;
-    let is_meant = before.unwrap_or(text).trim_start().starts_with(['{', '['])
-        && before.is_none_or(|before| parse(before).is_ok());
+    let begins_like_json = |text: &str| text.trim_start().starts_with(['{', '[']);
+    // A section of an INI file begins with a bracket too.
+    let is_meant = match before.filter(|before| begins_like_json(before)) {
+        Some(before) => parse(before).is_ok() || text.trim_start().starts_with('{'),
+        None => begins_like_json(text),
+    };
     parse(text).err().filter(|_| is_meant)
 }
 
@@ -149,16 +151,18 @@ pub(crate) async fn save(
         .replace("\r\n", "\n");
     let span = Span::Key(key.clone());
 
-    // After a compaction, the version of the form is left only if it is still the newest.
-    let earlier = State {
-        store: Arc::new(app.options.cluster.clone()),
-        revision,
+    // The version of the form can be read at the last compaction, unless it was replaced before that.
+    let read_shown = async {
+        let oldest = *app.options.cluster.revisions(&span).await?.start();
+        app.state(&span, Some(revision.max(oldest)))
+            .await?
+            .get(&key)
+            .await
     };
-    let shown = match earlier.get(&key).await {
-        Ok(found) => found,
-        Err(_) => read(&app, &key).await.unwrap_or_default(),
-    };
-    let shown = shown.filter(|kv| kv.mod_revision == revision);
+    let shown = read_shown
+        .await
+        .unwrap_or_default()
+        .filter(|kv| kv.mod_revision == revision);
     let base = shown.as_ref().and_then(as_text);
     if base == Some(&text) {
         return Ok(Outcome::GoTo(Link::to_span("/key", &span)));

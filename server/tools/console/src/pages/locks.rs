@@ -74,11 +74,14 @@ async fn read_all_leases(cluster: &Cluster) -> Result<(Vec<Held>, bool)> {
         .buffer_unordered(CONCURRENT_CALLS)
         .try_concat()
         .await?;
-    Ok((keys, lease_count > MAX_LEASES))
+    let has_full_lease = keys
+        .chunk_by(|a, b| a.kv.lease == b.kv.lease)
+        .any(|held| held.len() == MAX_KEYS_OF_LEASE);
+    Ok((keys, has_full_lease || lease_count > MAX_LEASES))
 }
 
 /// The ranges that the roles of the console's user cover.
-async fn own_ranges(app: &App) -> Result<BTreeSet<(Bytes, Bytes)>> {
+pub(crate) async fn own_ranges(app: &App) -> Result<BTreeSet<(Bytes, Bytes)>> {
     let cluster = &app.options.cluster;
     let name = app
         .options

@@ -173,6 +173,10 @@ fn unhealthy_members(picture: &Picture) -> Vec<(String, String)> {
             (None, _) if picture.passive_site().is_some() => return None,
             (None, Health::Unhealthy(reason)) => format!("member is unhealthy ({reason})"),
             (None, Health::Down) => "member is down or cut off".to_owned(),
+            (None, Health::Connected) => {
+                "member does not answer from here. Its peers have a connection, but it may hang"
+                    .to_owned()
+            }
             (None, _) => return None,
         };
         Some((
@@ -197,11 +201,11 @@ fn describe_tolerance(picture: &Picture) -> String {
         .collect();
     let working = voters
         .iter()
-        .filter(|health| matches!(health, Health::Well | Health::Connected))
+        .filter(|health| matches!(health, Health::Well))
         .count();
     let tolerance = match working.saturating_sub(voters.len() / 2 + 1) {
-        _ if voters.is_empty() || voters.contains(&&Health::Unknown) => {
-            return "Not all members are seen: add them to the endpoints.".to_owned();
+        _ if voters.is_empty() || voters.iter().any(|health| health.is_unproven()) => {
+            return "Not all voters answer from here, so it may take no more failures.".to_owned();
         }
         0 => "no more failures".to_owned(),
         spare => count(spare as u64, "more failure"),
@@ -229,24 +233,16 @@ fn health_tile(picture: &Picture, has_alarms: bool) -> Markup {
         () if passive_role.is_some() => ("danger", "Fenced"),
         () if picture.read_problem.is_some() => ("danger", "Unavailable"),
         () if has_alarms => ("danger", "Alarm"),
-        () if answering < asked || !unhealthy_members(picture).is_empty() => {
-            ("warning", "Degraded")
-        }
-        () if picture.health.is_empty()
+        () if answering < asked
             || picture
                 .health
                 .values()
-                .any(|health| *health == Health::Unknown) =>
+                .any(|health| matches!(health, Health::Down | Health::Unhealthy(_))) =>
         {
-            ("warning", "Has quorum")
+            ("warning", "Degraded")
         }
-        // A member that only its peers reach may be unhealthy.
-        () if picture
-            .health
-            .values()
-            .any(|health| *health == Health::Connected) =>
-        {
-            ("info", "Has quorum")
+        () if picture.health.is_empty() || picture.health.values().any(Health::is_unproven) => {
+            ("warning", "Has quorum")
         }
         () => ("good", "Healthy"),
     };

@@ -72,13 +72,7 @@ pub(crate) fn link_to(span: &Span) -> Link {
 pub(crate) async fn page(Request { app, query, .. }: Request) -> Result<Page> {
     let span = query.span();
     if let Some((_, path)) = named_plan(&app, &query, "revert") {
-        let allows_other_history = false;
-        let plan = Plan::revert(
-            &path,
-            Arc::new(app.options.cluster.clone()),
-            allows_other_history,
-        )
-        .await?;
+        let plan = Plan::revert(&path, Arc::new(app.options.cluster.clone())).await?;
         return Ok(to_page(&plan.span.clone(), show_plan(&app, plan, &[])));
     }
     if span.name().is_empty() && !query.has("all") {
@@ -175,7 +169,7 @@ fn show_plan(app: &App, plan: Plan, warnings: &[String]) -> Markup {
     let title = match &plan {
         Plan {
             is_revert: true, ..
-        } => "Plan: take back the writes of an undo".to_owned(),
+        } => "Plan: revert the writes of an undo".to_owned(),
         Plan {
             planned_at,
             to_revision,
@@ -224,13 +218,7 @@ async fn find_plan(app: &App, query: &Params) -> Result<Plan> {
     if !path.exists() {
         return shown.context(UNKNOWN);
     }
-    let allows_other_history = false;
-    Plan::resume(
-        &path,
-        Arc::new(app.options.cluster.clone()),
-        allows_other_history,
-    )
-    .await
+    Plan::resume(&path, Arc::new(app.options.cluster.clone())).await
 }
 
 pub(crate) async fn apply(Request { app, query, .. }: Request) -> Result<Outcome> {

@@ -1,5 +1,5 @@
 //! The law of an undo: exactly the changes that were shown are made, once each, in the history that they were planned for.
-//! A revert takes back exactly those.
+//! A revert reverses exactly those.
 
 use std::{collections::BTreeSet, fs, os::unix::fs::PermissionsExt, path::Path, time::SystemTime};
 
@@ -203,7 +203,7 @@ fn error_of<T>(future: impl Future<Output = Result<T>>) -> Option<anyhow::Error>
 }
 
 async fn resume(store: &Arc<MemoryStore>, path: &Path) -> Result<()> {
-    Plan::resume(path, store.clone(), false)
+    Plan::resume(path, store.clone())
         .await?
         .apply(&Progress::default())
         .await
@@ -283,9 +283,9 @@ proptest! {
         before_revert.iter().for_each(|write| store.write(write));
         store.compact();
         made.values_mut().for_each(|change| change.reverse());
-        let revert = block_on(Plan::revert(&path, store.clone(), false)).save().unwrap();
+        let revert = block_on(Plan::revert(&path, store.clone())).save().unwrap();
         carry_out(&store, &revert, &made, revert_faults);
-        prop_assert_eq!(block_on(Plan::revert(&path, store.clone(), false)).summary.writes(), 0);
+        prop_assert_eq!(block_on(Plan::revert(&path, store.clone())).summary.writes(), 0);
     }
 }
 
@@ -338,7 +338,7 @@ fn lost_request_is_not_mistaken_for_an_equal_write_of_one_key() {
     ];
     block_on(resume(&store, &path));
     assert_eq!(
-        block_on(Plan::revert(&path, store, false))
+        block_on(Plan::revert(&path, store))
             .summary
             .of(Action::Delete)
             .first,
@@ -350,7 +350,7 @@ fn lost_request_is_not_mistaken_for_an_equal_write_of_one_key() {
 fn plan_file_is_private_locked_and_checked_before_any_write() {
     let (store, path) = save_plan(&["a/1", "a/2"]);
     assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
-    let running = block_on(Plan::resume(&path, store.clone(), false));
+    let running = block_on(Plan::resume(&path, store.clone()));
     assert!(
         error_of(resume(&store, &path))
             .unwrap()
@@ -397,4 +397,63 @@ fn old_plan_is_deleted_unless_it_has_stopped_halfway() {
         assert_eq!(path.exists(), !is_finished);
         store.faults.lock().limited = None;
     }
+}
+
+#[test]
+fn restored_cluster_trusts_no_revision_of_a_plan() {
+    let (store, path) = save_plan(&["a/1", "a/2"]);
+    block_on(resume(&store, &path));
+    // Each is at the revision before the undo, and then gives that of the undo to another write.
+    for later in [&[][..], &["other"], &["a/1"]] {
+        let (restored, _) = save_plan(&["a/1", "a/2"]);
+        later.iter().for_each(|key| restored.put(key, "new", 0));
+        assert!(
+            error_of(resume(&restored, &path))
+                .unwrap()
+                .is::<OtherCluster>()
+        );
+        assert_eq!(
+            block_on(Plan::transfer(&path, restored.clone(), true))
+                .summary
+                .writes(),
+            0
+        );
+
+        block_on(
+            block_on(Plan::transfer(&path, restored.clone(), false)).apply(&Progress::default()),
+        );
+        let keys = restored.keys_at(restored.revision());
+        assert!(
+            keys.contains_key(&b"a/2"[..]) && later.iter().all(|key| keys[key.as_bytes()] == "new")
+        );
+    }
+}
+
+#[test]
+fn key_that_is_created_and_deleted_after_the_plan_stays_deleted() {
+    let (store, path) = save_plan(&["a/1", "a/2"]);
+    store.put("a/1", "new", 0);
+    store.write(&Write::DeletePrefix("a/1".into()));
+    block_on(resume(&store, &path));
+    assert_eq!(
+        Vec::from_iter(store.keys_at(store.revision()).into_keys()),
+        ["a/2"]
+    );
+}
+
+#[test]
+fn reverted_part_of_a_plan_is_not_resumed() {
+    let (store, path) = save_plan(&["a/1", "a/2"]);
+    store.faults.lock().script = vec![Fault::Limit];
+    assert!(error_of(resume(&store, &path)).is_some());
+    block_on(block_on(Plan::revert(&path, store.clone())).apply(&Progress::default()));
+
+    let advice = error_of(resume(&store, &path)).unwrap().to_string();
+    let (_, renewed) = advice.split_once("--resume ").unwrap();
+    assert_eq!(
+        block_on(Plan::resume(renewed.as_ref(), store.clone()))
+            .summary
+            .writes(),
+        2
+    );
 }

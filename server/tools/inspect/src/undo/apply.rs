@@ -1,6 +1,7 @@
 //! Sends the steps of a plan as guarded transactions.
 
 use anyhow::{Context, Result, bail, ensure};
+use futures::TryStreamExt;
 use parking_lot::Mutex;
 use prost::Message;
 use proto::etcdserverpb::{
@@ -9,6 +10,7 @@ use proto::etcdserverpb::{
     request_op::Request,
     response_op::Response,
 };
+use rustc_hash::FxHashMap;
 
 use super::{
     Action, Plan, Summary,
@@ -16,7 +18,7 @@ use super::{
     file::{Entry, Outcome, Step},
 };
 use crate::{
-    CallError, Unanswered,
+    CallError, Change, Compacted, Unanswered, if_permitted,
     text::{count, escape},
 };
 
@@ -28,7 +30,7 @@ const BATCH_BYTES: usize = 1 << 20;
 const BATCH_MEMORY_BYTES: usize = 16 << 20;
 /// A transaction that gets no answer is sent at most this often.
 const MAX_ATTEMPTS: usize = 5;
-/// The room is measured again after this part of it is used. Others write too, and etcd's pages can be half empty.
+/// The room is measured again after this part of it is used. Others write too.
 const ROOM_CHECK_DIVISOR: u64 = 4;
 
 const TOO_MANY_OPERATIONS: &str = "too many operations";
@@ -74,7 +76,7 @@ impl Plan {
     /// # Errors
     /// The check fails, the cluster does not answer, or it has refused some keys. [`Plan::resume`] continues then.
     pub async fn apply(mut self, progress: &Progress) -> Result<()> {
-        self.save()?;
+        self.save_until_done()?;
         self.check().await?;
         for action in Action::SKIPS {
             progress.0.lock().0[action as usize] = self.summary.of(action).clone();
@@ -87,19 +89,11 @@ impl Plan {
             first_refusal: None,
         };
         writer.write(self.sent_entries()?).await?;
-        // The loop tries the refused ones of those again.
-        progress.0.lock().0[Action::Refused as usize] = super::Keys::default();
-        writer.first_refusal = None;
-
-        let mut unchecked_bytes: u64 = 0;
-        for batch in self.batches() {
-            let batch = batch?;
-            let bytes = batch.iter().map(|entry| database_bytes(&entry.step)).sum();
-            if bytes > unchecked_bytes {
-                unchecked_bytes = self.check_room().await?.unwrap_or(u64::MAX) / ROOM_CHECK_DIVISOR;
-            }
-            unchecked_bytes = unchecked_bytes.saturating_sub(bytes);
-            writer.write(batch).await?;
+        self.skip_deleted_again(progress).await?;
+        writer.write_rest().await?;
+        if writer.first_refusal.is_some() {
+            // Later deletions may have made room under a limit.
+            writer.write_rest().await?;
         }
 
         if let Some(refusal) = writer.first_refusal {
@@ -109,6 +103,54 @@ impl Plan {
             );
         }
         Ok(())
+    }
+
+    /// Skips the missing keys that another client has created and deleted since. No guard sees that, but the history does.
+    async fn skip_deleted_again(&self, progress: &Progress) -> Result<()> {
+        let (oldest, newest) = self.cluster.revisions(&self.span).await?.into_inner();
+        let mut since = newest;
+        for batch in self.batches() {
+            since = batch?
+                .iter()
+                .filter(|entry| entry.step.guard == 0)
+                .fold(since, |since, entry| since.min(entry.step.guarded_since));
+        }
+
+        let (mut deletions, mut bytes) = (FxHashMap::default(), 0);
+        let mut history = self
+            .cluster
+            .events(&self.span, since.max(oldest) + 1..=newest);
+        loop {
+            let events = match if_permitted(history.try_next().await) {
+                Err(error) if error.is::<Compacted>() => None,
+                events => events?.flatten(),
+            };
+            let has_ended = events.is_none();
+            for change in events
+                .into_iter()
+                .flatten()
+                .map(Change::from)
+                .filter(|change| change.after.is_none())
+            {
+                bytes += change.key.len() + size_of::<(Vec<u8>, i64)>();
+                deletions.insert(change.key.to_vec(), change.revision);
+            }
+
+            if bytes > BATCH_MEMORY_BYTES || (has_ended && bytes > 0) {
+                for batch in self.batches() {
+                    let mut changed = batch?;
+                    changed.retain(|Entry { step, .. }| {
+                        step.guard == 0 && deletions.get(&step.key[..]) > Some(&step.guarded_since)
+                    });
+                    self.record(&mut changed, Outcome::Skipped(Action::Conflict))?;
+                    progress.add(&changed);
+                }
+                (deletions, bytes) = (FxHashMap::default(), 0);
+            }
+            if has_ended {
+                return Ok(());
+            }
+        }
     }
 
     /// The steps that are left, as they fit into transactions.
@@ -164,11 +206,30 @@ enum Answer {
 }
 
 impl Writer<'_> {
+    /// Tries each open step, also those that were refused.
+    async fn write_rest(&mut self) -> Result<()> {
+        self.progress.0.lock().0[Action::Refused as usize] = super::Keys::default();
+        self.first_refusal = None;
+
+        let mut unchecked_bytes: u64 = 0;
+        for batch in self.plan.batches() {
+            let batch = batch?;
+            let bytes = batch.iter().map(|entry| database_bytes(&entry.step)).sum();
+            if bytes > unchecked_bytes {
+                unchecked_bytes =
+                    self.plan.check_room().await?.unwrap_or(u64::MAX) / ROOM_CHECK_DIVISOR;
+            }
+            unchecked_bytes = unchecked_bytes.saturating_sub(bytes);
+            self.write(batch).await?;
+        }
+        Ok(())
+    }
+
     /// Writes a batch. Each further attempt has fewer steps, so the loop ends.
     async fn write(&mut self, batch: Vec<Entry>) -> Result<()> {
         let plan = self.plan;
         let identity = plan.cluster.identity(&plan.span).await?;
-        plan.origin.check_identity(&identity)?;
+        plan.origin().check_identity(&identity)?;
         self.revision = identity.revision;
 
         let mut pending = vec![batch];
@@ -218,7 +279,7 @@ impl Writer<'_> {
         for _ in 0..MAX_ATTEMPTS {
             let is_repeated = matches!(entries[0].outcome, Outcome::Sent(_));
             if is_repeated {
-                plan.origin.check(&plan.cluster, &plan.span).await?;
+                plan.origin().check(&plan.cluster, &plan.span).await?;
                 if plan.find_sent(entries).await? {
                     return Ok(Answer::Applied);
                 }

@@ -17,7 +17,7 @@ use super::{
     file::{Step, Value},
 };
 use crate::{
-    if_permitted,
+    Room, if_permitted,
     text::{escape, size},
 };
 
@@ -25,6 +25,8 @@ use crate::{
 const VERSION_OVERHEAD: u64 = 128;
 /// What `storedBytes` counts beside a key and its value.
 const KEY_OVERHEAD: usize = 16;
+/// Half of a page of etcd. It rounds each leaf, which has two keys or more, up to whole pages.
+const HALF_PAGE_BYTES: u64 = 2048;
 /// An undo leaves this part of the free room to other writers.
 const RESERVE_DIVISOR: u64 = 10;
 
@@ -47,7 +49,7 @@ impl Plan {
     /// [`super::OtherCluster`] or [`NoRoom`]; a right is missing; a limit would be exceeded; or the cluster fails.
     pub async fn check(&self) -> Result<Option<&'static str>> {
         // A person may take long to decide, and a tunnel or a name may lead elsewhere by then.
-        self.origin.check(&self.cluster, &self.span).await?;
+        self.origin().check(&self.cluster, &self.span).await?;
         self.check_rights().await?;
         self.check_prefix_limits().await?;
         let warning = "The cluster does not show its quota. Check that it has room for these keys.";
@@ -56,10 +58,16 @@ impl Plan {
 
     /// Returns the bytes that the undo may take, if they are known.
     pub(super) async fn check_room(&self) -> Result<Option<u64>> {
-        let (mut needed, mut puts) = (0, 0);
+        let (mut needed, mut slack, mut puts) = (0, 0, 0);
         for batch in self.batches() {
             for entry in batch? {
-                needed += database_bytes(&entry.step);
+                let bytes = database_bytes(&entry.step);
+                needed += bytes;
+                slack += if bytes < HALF_PAGE_BYTES / 2 {
+                    bytes / 2
+                } else {
+                    bytes.min(HALF_PAGE_BYTES)
+                };
                 puts += usize::from(entry.step.wanted.is_some());
             }
         }
@@ -69,9 +77,10 @@ impl Plan {
         }
 
         needed += puts.min(BATCH_STEPS) as u64 * VERSION_OVERHEAD;
-        let Some(free) = self.cluster.free_bytes().await else {
+        let Some(Room { free, has_etcd }) = self.cluster.room().await else {
             return Ok(None);
         };
+        needed += if has_etcd { slack } else { 0 };
         let usable = free - free / RESERVE_DIVISOR;
         ensure!(needed <= usable, NoRoom { needed, usable });
         Ok(Some(usable))

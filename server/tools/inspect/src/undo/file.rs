@@ -21,6 +21,8 @@ use super::{Action, origin::Origin};
 const MAGIC: &[u8; 16] = b"cairn undo plan1";
 const EXTENSION: &str = "plan";
 const FRAME_BYTES: u64 = 16;
+/// The outcome of the header of a plan that is meant to run.
+const WANTED: i64 = 1;
 /// The outcome of the last record.
 const END: i64 = i64::MIN;
 /// Outcomes from this one downward mean [`Outcome::Sent`].
@@ -80,6 +82,9 @@ pub(super) struct Step {
     /// The mod revision that the key must still have; 0 if it must still be missing.
     #[prost(int64, tag = "4")]
     pub guard: i64,
+    /// The revision at which the guard held.
+    #[prost(int64, tag = "5")]
+    pub guarded_since: i64,
 }
 
 impl Step {
@@ -249,6 +254,13 @@ impl PlanFile {
         Ok(())
     }
 
+    pub fn mark_as_wanted(&self) -> Result<()> {
+        self.file
+            .write_all_at(&WANTED.to_le_bytes(), MAGIC.len() as u64)
+            .and_then(|()| self.file.sync_data())
+            .context(WRITE_ERROR)
+    }
+
     fn copy_to_path(&mut self) -> io::Result<File> {
         let mut copy = tempfile::Builder::new()
             .suffix(&format!(".{EXTENSION}"))
@@ -337,7 +349,7 @@ impl PlanFile {
     }
 }
 
-/// An undo that has stopped halfway stays, because it may have the last copy of its other keys.
+/// An undo that was refused or has stopped stays, because it may have the last copy of its keys.
 fn remove_expired(folder: &Path) {
     let is_expired = |path: &Path| -> Result<bool> {
         if path.extension() != Some(EXTENSION.as_ref())
@@ -345,12 +357,13 @@ fn remove_expired(folder: &Path) {
         {
             return Ok(false);
         }
-        let (mut has_begun, mut is_open) = (false, false);
-        for entry in PlanFile::open(path)?.entries().map_while(Result::ok) {
-            has_begun |= matches!(entry.outcome, Outcome::Written(_) | Outcome::Sent(_));
-            is_open |= entry.outcome.is_open();
-        }
-        Ok(!(has_begun && is_open))
+        let plan = PlanFile::open(path)?;
+        let is_wanted = plan.read(&mut (MAGIC.len() as u64))?.0 == WANTED;
+        Ok(!(is_wanted
+            && plan
+                .entries()
+                .map_while(Result::ok)
+                .any(|entry| entry.outcome.is_open())))
     };
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
         if is_expired(&entry.path()).unwrap_or(false) {

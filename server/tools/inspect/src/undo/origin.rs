@@ -7,7 +7,8 @@ use prost::Message;
 use proto::mvccpb::KeyValue;
 use succession::history::{is_same, key_descends};
 
-use crate::{Identity, Span, State, Writable, if_permitted, store::TooOld};
+use super::NEWEST;
+use crate::{Compacted, Identity, Span, State, Writable, if_permitted, store::TooOld};
 
 /// Without IDs, this many old keys are compared, and at most that many are read to find them.
 const COMPARED_KEYS: usize = 1000;
@@ -91,10 +92,17 @@ impl Origin {
     /// Fails with [`OtherCluster`] unless this cluster answers.
     pub async fn check(&self, cluster: &Arc<dyn Writable>, span: &Span) -> Result<()> {
         self.check_identity(&cluster.identity(span).await?)?;
-        let state = match State::at(cluster.clone(), span, Some(self.revision)).await {
-            Err(error) if error.is::<TooOld>() => State::at(cluster.clone(), span, None).await?,
-            state => state?,
+        let state = |revision| State {
+            store: cluster.clone(),
+            revision,
         };
+        match self.check_sample(&state(self.revision), span).await {
+            Err(error) if error.is::<Compacted>() => self.check_sample(&state(NEWEST), span).await,
+            checked => checked,
+        }
+    }
+
+    async fn check_sample(&self, state: &State, span: &Span) -> Result<()> {
         let is_same_revision = state.revision == self.revision;
         ensure!(
             !is_same_revision || state.count(span).await? == self.keys,

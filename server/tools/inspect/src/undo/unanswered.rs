@@ -2,14 +2,14 @@
 //!
 //! That its keys have the planned values proves nothing: another client may have written them, and a revert must keep those.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use futures::TryStreamExt;
 
 use super::{
-    Action, Plan,
+    Action, NEWEST, Plan,
     file::{Entry, Outcome},
 };
-use crate::{Change, Span, State};
+use crate::{Change, Compacted, Span, State};
 
 impl Plan {
     /// The transaction that was on its way when an earlier run ended.
@@ -23,6 +23,13 @@ impl Plan {
 
     /// Whether these entries were sent and applied. If so, their outcomes are recorded.
     pub(super) async fn find_sent(&self, entries: &mut [Entry]) -> Result<bool> {
+        match self.find_in_history(entries).await {
+            Err(error) if error.is::<Compacted>() => self.find_without_history(entries).await,
+            found => found,
+        }
+    }
+
+    async fn find_in_history(&self, entries: &mut [Entry]) -> Result<bool> {
         let Some(Entry {
             step,
             outcome: Outcome::Sent(after),
@@ -33,9 +40,7 @@ impl Plan {
         };
         let first_key = Span::Key(step.key.clone());
         let (oldest, newest) = self.cluster.revisions(&first_key).await?.into_inner();
-        if oldest > *after {
-            return self.find_without_history(entries, newest).await;
-        }
+        ensure!(oldest <= *after, Compacted);
 
         let wanted = step.wanted.clone().map(|value| value.bytes);
         let mut batches = self.cluster.events(&first_key, after + 1..=newest);
@@ -65,10 +70,10 @@ impl Plan {
     }
 
     /// After a compaction, only the present keys are left. An applied transaction has changed all of them, in one revision.
-    async fn find_without_history(&self, entries: &mut [Entry], newest: i64) -> Result<bool> {
+    async fn find_without_history(&self, entries: &mut [Entry]) -> Result<bool> {
         let mut found = Vec::new();
         for Entry { step, .. } in &*entries {
-            let present = self.state(newest).get(&step.key).await?;
+            let present = self.state(NEWEST).get(&step.key).await?;
             if step.is_unchanged(present.as_ref()) {
                 return Ok(false);
             }
@@ -78,6 +83,7 @@ impl Plan {
             ));
         }
 
+        let newest = *self.cluster.revisions(&self.span).await?.end();
         let earliest = found
             .iter()
             .filter_map(|(_, revision)| *revision)
@@ -94,7 +100,7 @@ impl Plan {
         Ok(true)
     }
 
-    fn state(&self, revision: i64) -> State {
+    pub(super) fn state(&self, revision: i64) -> State {
         State {
             store: self.cluster.clone(),
             revision,

@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use super::{Access, Tool};
@@ -23,7 +24,7 @@ use crate::{
 };
 
 /// Where a job is.
-#[derive(Clone, Copy, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 enum JobState {
     Open,
@@ -51,7 +52,7 @@ fn default_attempts() -> i64 {
     DEFAULT_ATTEMPTS
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize, Deserialize, JsonSchema)]
 pub(super) struct Added {
     id: String,
     /// False if the job existed already.
@@ -93,12 +94,17 @@ impl Tool for AddJob {
                 rand::random::<u32>()
             )
         };
-        let mut id = self.id.unwrap_or_else(new_id);
+        let id = self.id.unwrap_or_else(new_id);
         check_name("id", &id)?;
 
         let [open, done, dead] = [OPEN, DONE, DEAD].map(|folder| queue.key(folder, &id));
+        let mut answer = Added {
+            id,
+            added: true,
+            state: JobState::Open,
+        };
         if let Some(record) = &mut record {
-            record.job_id = Some(id.clone());
+            record.answer = Some(json!(answer));
         }
         let change = Change {
             key: &open,
@@ -108,24 +114,23 @@ impl Tool for AddJob {
             fence_key: Some(&done),
             record: record.as_ref(),
         };
-        let refusal = change.commit(call).await?.err();
-        if let Some(record) = record.filter(|_| has_new_id && refusal.is_none()) {
-            id = record.stored_job_id(call).await?;
-        }
+        let Err(refusal) = change.commit(call).await? else {
+            return match record {
+                Some(record) => record.stored_answer(call).await,
+                None => Ok(answer),
+            };
+        };
 
-        let is_done = refusal
-            .as_ref()
-            .is_some_and(|refusal| refusal.fence_claim.is_some());
-        Ok(Added {
-            id,
-            // Only an attempt whose answer was lost can have used a new ID.
-            added: refusal.is_none() || has_new_id,
-            state: if is_done {
-                JobState::Done
-            } else {
-                JobState::Open
-            },
-        })
+        // Only an attempt whose answer was lost can have used a new ID.
+        answer.added = has_new_id;
+        answer.state = refusal
+            .fence_claim
+            .map_or(JobState::Open, |_| JobState::Done);
+        if let Some(mut record) = record {
+            record.answer = Some(json!(answer));
+            record.save(call).await?;
+        }
+        Ok(answer)
     }
 }
 

@@ -1,0 +1,216 @@
+//! Opens saved plans: to resume them, to revert them, and to carry their values into another history.
+//!
+//! Another history uses the same revisions for other writes. So no guard and no outcome of a plan counts there.
+
+use std::{collections::VecDeque, path::Path, sync::Arc};
+
+use anyhow::{Result, bail, ensure};
+use proto::mvccpb::KeyValue;
+
+use super::{
+    Action, Leases, NEWEST, OtherCluster, Plan,
+    file::{Entry, Header, Outcome, PlanFile, Step, Value},
+    origin::Origin,
+    plan_path,
+};
+use crate::{Compacted, Pages, Writable};
+
+/// Looks up keys in their order, page by page.
+struct Cursor {
+    pages: Pages,
+    unread: VecDeque<KeyValue>,
+}
+
+impl Cursor {
+    fn new(plan: &Plan) -> Self {
+        Self {
+            pages: plan.state(NEWEST).pages(&plan.span),
+            unread: VecDeque::new(),
+        }
+    }
+
+    async fn get(&mut self, key: &[u8]) -> Result<Option<KeyValue>> {
+        while self.unread.back().is_none_or(|last| last.key < key)
+            && let Some(page) = self.pages.next().await?
+        {
+            self.unread = page.into();
+        }
+        while self.unread.pop_front_if(|kv| kv.key < key).is_some() {}
+        Ok(self.unread.pop_front_if(|kv| kv.key == key))
+    }
+}
+
+/// The step that takes back a written one.
+fn invert(Entry { step, outcome, .. }: Entry) -> Option<Step> {
+    let Outcome::Written(revision) = outcome else {
+        return None;
+    };
+    Some(Step {
+        key: step.key,
+        guard: step.wanted.as_ref().map_or(0, |_| revision),
+        guarded_since: revision,
+        wanted: step.replaced,
+        replaced: step.wanted,
+    })
+}
+
+impl Plan {
+    /// Opens a saved plan, to carry out its rest.
+    ///
+    /// # Errors
+    /// [`OtherCluster`]; the file is damaged or in use; its writes were reverted; or the cluster fails.
+    pub async fn resume(path: &Path, cluster: Arc<dyn Writable>) -> Result<Self> {
+        let plan = Self::open(path, cluster.clone())?.verify().await?;
+        let revert = plan_path(plan.file.folder(), plan.revert_id());
+        if revert.exists() && Self::open(&revert, cluster)?.verify().await?.written > 0 {
+            let inverts = false;
+            let renewed = plan.renew(inverts).await?.save()?;
+            bail!(
+                "this plan was begun, and then reverted. For a new plan with its values, run 'cairn undo' with --resume {}",
+                renewed.display()
+            );
+        }
+        Ok(plan)
+    }
+
+    /// The plan that takes back exactly the writes of a saved one. If that has begun, it is continued.
+    ///
+    /// # Errors
+    /// As for [`Plan::resume`].
+    pub async fn revert(path: &Path, cluster: Arc<dyn Writable>) -> Result<Self> {
+        let undone = Self::open(path, cluster.clone())?.verify().await?;
+        let saved = plan_path(undone.file.folder(), undone.revert_id());
+        if saved.exists() {
+            return Self::resume(&saved, cluster).await;
+        }
+
+        let inverts = true;
+        let mut file = undone.begin_successor(undone.revert_id(), inverts).await?;
+        let mut leases = Leases::new(&*cluster);
+        for entry in undone.file.entries() {
+            if let Some(step) = invert(entry?) {
+                file.push(&step, leases.check(&step).await?)?;
+            }
+        }
+        file.finish()?;
+        Self::load(file, cluster)
+    }
+
+    /// A new plan for this cluster, from the saved plan of any. With `inverts`, it takes back the writes of that one.
+    ///
+    /// # Errors
+    /// The file is damaged or in use, or the cluster fails.
+    pub async fn transfer(path: &Path, cluster: Arc<dyn Writable>, inverts: bool) -> Result<Self> {
+        Self::open(path, cluster)?.renew(inverts).await
+    }
+
+    fn open(path: &Path, cluster: Arc<dyn Writable>) -> Result<Self> {
+        Self::load(PlanFile::open(path)?, cluster)
+    }
+
+    /// Plans each change again whose key has the value that it was to replace.
+    async fn renew(&self, inverts: bool) -> Result<Self> {
+        let mut file = self.begin_successor(rand::random(), inverts).await?;
+        let (mut cursor, mut leases) = (Cursor::new(self), Leases::new(&*self.cluster));
+        for entry in self.file.entries() {
+            let step = if inverts {
+                invert(entry?)
+            } else {
+                Some(entry?.step)
+            };
+            // A key that the first plan has skipped has no values.
+            let Some(step) = step.filter(|step| step.wanted != step.replaced) else {
+                continue;
+            };
+            let present = cursor.get(&step.key).await?;
+            let outcome = match present.as_ref().map(Value::from) {
+                value if value == step.replaced => leases.check(&step).await?,
+                value if value == step.wanted => Outcome::Skipped(Action::Unneeded),
+                _ => Outcome::Skipped(Action::Conflict),
+            };
+            let guard = present.map_or(0, |kv| kv.mod_revision);
+            file.push(
+                &Step {
+                    guard,
+                    guarded_since: file.header.planned_at,
+                    ..step
+                },
+                outcome,
+            )?;
+        }
+        file.finish()?;
+        Self::load(file, self.cluster.clone())
+    }
+
+    async fn begin_successor(&self, id: u64, inverts: bool) -> Result<PlanFile> {
+        let origin = Origin::read_current(&self.cluster, &self.span).await?;
+        let to_revision = if inverts {
+            self.planned_at
+        } else {
+            self.to_revision
+        };
+        let header = Header {
+            id,
+            to_revision,
+            planned_at: origin.revision,
+            origin,
+            is_revert: inverts || self.is_revert,
+            ..self.file.header.clone()
+        };
+        PlanFile::create(self.file.folder(), header)
+    }
+
+    /// The same writes always get the same revert, so a repeated command takes nothing back twice.
+    fn revert_id(&self) -> u64 {
+        (self.id().rotate_left(32) ^ self.written).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+    }
+
+    /// Checks that the cluster has the plan's history, and settles the transaction that was on its way.
+    async fn verify(self) -> Result<Self> {
+        self.origin().check(&self.cluster, &self.span).await?;
+        self.check_keys().await?;
+        if self.find_sent(&mut self.sent_entries()?).await? {
+            return Self::load(self.file, self.cluster);
+        }
+        Ok(self)
+    }
+
+    /// A cluster that was restored from a moment after the plan has its origin, but may lack its writes.
+    async fn check_keys(&self) -> Result<()> {
+        let mut cursor = Cursor::new(self);
+        let mut last_write = (0, Step::default());
+        for entry in self.file.entries() {
+            let Entry { step, outcome, .. } = entry?;
+            let (revision, value) = match outcome {
+                Outcome::Written(revision) => (revision, &step.wanted),
+                _ if outcome.is_open() => (step.guard, &step.replaced),
+                _ => continue,
+            };
+            if let Some(kv) = cursor
+                .get(&step.key)
+                .await?
+                .filter(|kv| kv.mod_revision <= revision)
+            {
+                ensure!(
+                    kv.mod_revision == revision && Some(Value::from(&kv)) == *value,
+                    OtherCluster
+                );
+            }
+            if !outcome.is_open() && revision > last_write.0 {
+                last_write = (revision, step);
+            }
+        }
+
+        if let (revision @ 1.., step) = last_write {
+            ensure!(
+                revision <= *self.cluster.revisions(&self.span).await?.end(),
+                OtherCluster
+            );
+            match self.state(revision).get(&step.key).await {
+                Err(error) if error.is::<Compacted>() => {}
+                found => ensure!(step.is_wanted(found?.as_ref()), OtherCluster),
+            }
+        }
+        Ok(())
+    }
+}
