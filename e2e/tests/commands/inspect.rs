@@ -649,3 +649,28 @@ fn undo_and_du_wait_for_a_rate_and_respect_stored_bytes() {
         ))
         .assert(1, &["nothing was written", "storedBytes"]);
 }
+
+#[test]
+fn plan_outlasts_a_switchover_with_both_sites_as_endpoints() {
+    let folder = tempfile::tempdir().unwrap();
+    let [mut east, mut west] =
+        ["east", "west"].map(|name| e2e::sites::Site::new(folder.path(), name, 1));
+    east.start_primary(&[west.remote_flag()]);
+    east.run_ok("put key value");
+    west.launch_standby(&[east.remote_flag(), "--cairn-standby-stale-reads".to_owned()]);
+    west.wait_until_following(&east, "journal");
+
+    let both = format!("{},{}", west.endpoints(), east.endpoints());
+    let run = |line: &str| {
+        Ended::of(
+            cairn(&both, line)
+                .arg("--yes")
+                .env("XDG_STATE_HOME", folder.path()),
+        )
+        .assert(0, &["Wrote 1 key"])
+    };
+    let done = run("undo key --to 1");
+    west.run_ok("standby switchover");
+    run(line_after(&done.output, "these writes: "));
+    assert_eq!(west.run_ok("get key"), "key\nvalue\n");
+}

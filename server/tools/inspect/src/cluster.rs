@@ -407,6 +407,16 @@ impl Writable for Cluster {
     async fn room(&self) -> Option<Room> {
         // The status has the quota only from etcd 3.6 on, and only of one member. Any member can raise the alarm.
         let (status, pages) = join(self.status(), self.fetch_metrics()).await;
+        if status
+            .iter()
+            .flat_map(|status| &status.errors)
+            .any(|error| error.contains("NOSPACE"))
+        {
+            return Some(Room {
+                free: 0,
+                has_etcd: false,
+            });
+        }
         let sizes = pages.iter().filter_map(|metrics| {
             let gauge = |name| Some(metrics.sum(name, "")? as i64);
             gauge("etcd_server_quota_backend_bytes").zip(gauge("etcd_mvcc_db_total_size_in_bytes"))
@@ -457,7 +467,18 @@ impl Writable for Cluster {
             count_only: true,
             ..RangeRequest::default()
         };
-        let header = self.range(probe).await?.header.unwrap_or_default();
+        let mut header = self.range(probe.clone()).await?.header.unwrap_or_default();
+        // A standby has the ID 0. If the endpoints have its primary too, the writes would go there.
+        for member in 0..self
+            .pages
+            .as_ref()
+            .map_or(0, |members| members.configured().len())
+        {
+            if header.cluster_id == 0 {
+                self.members.prefer_next_member(member);
+                header = self.range(probe.clone()).await?.header.unwrap_or_default();
+            }
+        }
 
         let read_status = || {
             self.call(SiteStatusRequest {}, |channel, request| async {
@@ -481,6 +502,15 @@ impl Writable for Cluster {
             status => status?,
         };
         // The history of a promoted cluster has that cluster's ID.
+        let mut continued = Vec::new();
+        let mut current = succession::history::ids(&status.histories);
+        for fork in status.forks.iter().rev() {
+            if fork.is_forced || !current.contains(&fork.cluster_id) {
+                break;
+            }
+            current = &fork.source_history;
+            continued.extend_from_slice(current);
+        }
         let replaced = status
             .forks
             .into_iter()
@@ -489,6 +519,7 @@ impl Writable for Cluster {
         Ok(Identity {
             cluster_id: header.cluster_id,
             revision: header.revision,
+            continued,
             lineage: replaced.chain(own).collect(),
         })
     }

@@ -79,6 +79,8 @@ pub struct Identity {
     pub cluster_id: u64,
     /// The IDs of its ancestors, and then of its own history. etcd has none, and only root may read them.
     pub lineage: Vec<String>,
+    /// The ancestors that it has replaced by switchovers. It has all their writes, at the same revisions.
+    pub continued: Vec<String>,
     /// Its newest revision.
     pub revision: i64,
 }

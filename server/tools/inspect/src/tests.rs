@@ -181,6 +181,7 @@ impl Writable for MemoryStore {
         Ok(Identity {
             cluster_id: *self.cluster_id.lock(),
             revision: self.revision(),
+            continued: Vec::new(),
             lineage: vec!["parent".into(), "own".into()],
         })
     }
@@ -331,8 +332,8 @@ fn resumed_undo_keeps_later_writes_after_a_compaction() {
         store.put(key, value, 0);
     }
     let past = State {
-        store: Arc::new(store.local()),
         revision: 3,
+        ..back_up(&store, Some("own"))
     };
     store.change(|writer| writer.compact(6).unwrap());
 
@@ -419,6 +420,17 @@ fn back_up(store: &MemoryStore, history: Option<&str>) -> State {
         store: Arc::new(LocalStore::new(store.store.lock().view(), ids, ())),
         revision: store.revision(),
     }
+}
+
+#[test]
+fn changed_key_with_the_same_name_is_no_proof_of_descent() {
+    let cluster = store_with(&["a/config", "a/config", "a/order"]);
+    cluster.change(|writer| writer.compact(4)).unwrap();
+    let past = back_up(&store_with(&["a/config"]), None);
+    assert!(
+        block_on(async { Ok(Plan::new(&past, cluster.clone(), &options(&cluster, "a/")).await) })
+            .is_err()
+    );
 }
 
 #[test]

@@ -205,6 +205,13 @@ impl Plan {
             "the backup is of another cluster, or of another history of this one. {OTHER_HISTORY_HINT}"
         );
 
+        let saved_ids = past.store.saved_history().unwrap_or_default();
+        let is_own = identity.lineage.last().is_none_or(|own| {
+            saved_ids.is_empty()
+                || saved_ids
+                    .iter()
+                    .any(|id| id == own || identity.continued.contains(id))
+        });
         let origin = Origin::read(&present, identity, span).await?;
         let planned_at = options.planned_at.unwrap_or(present.revision);
         let header = Header {
@@ -215,6 +222,7 @@ impl Plan {
             to_revision: past.revision,
             planned_at,
             is_revert: false,
+            is_from_other_history: !is_own,
         };
         let mut file = PlanFile::create(&options.folder, header)?;
         let mut leases = Leases::new(&*cluster);
@@ -311,6 +319,10 @@ impl Plan {
     pub fn warnings(&self) -> Vec<&'static str> {
         let is_foreign = self.to_revision > self.planned_at;
         let warnings = [
+            (
+                self.file.header.is_from_other_history && !self.is_revert,
+                "The source is of another history, such as the one that this cluster was restored from. Check that you mean it.",
+            ),
             (
                 is_foreign,
                 "The source has a later revision than the cluster. Check that it is of this cluster.",

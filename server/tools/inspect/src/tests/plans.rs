@@ -297,6 +297,7 @@ fn save_plan(keys: &[&str]) -> (Arc<MemoryStore>, std::path::PathBuf) {
     let path = block_on(Plan::new(&past, store.clone(), &options(&store, "a/")))
         .save()
         .unwrap();
+    store.faults.lock().started_at = store.revision();
     (store, path)
 }
 
@@ -456,4 +457,29 @@ fn reverted_part_of_a_plan_is_not_resumed() {
             .writes(),
         2
     );
+}
+
+#[test]
+fn plan_is_carried_into_another_history_once_and_with_its_last_transaction() {
+    for is_applied in [false, true] {
+        let (store, path) = save_plan(&["a/1", "a/2"]);
+        store.faults.lock().script = vec![Fault::Lost {
+            is_applied,
+            is_killed: true,
+            then: Vec::new(),
+            compacts: false,
+        }];
+        assert!(error_of(resume(&store, &path)).is_some());
+        *store.cluster_id.lock() = 2;
+        let transfer = |inverts| Plan::transfer(&path, store.clone(), inverts);
+        assert_eq!(
+            block_on(transfer(true)).summary.writes(),
+            2 * u64::from(is_applied)
+        );
+
+        block_on(block_on(transfer(false)).apply(&Progress::default()));
+        store.write(&Write::DeletePrefix("a/1".into()));
+        assert_eq!(block_on(transfer(false)).summary.writes(), 0);
+        assert_eq!(error_of(transfer(true)).is_none(), is_applied);
+    }
 }

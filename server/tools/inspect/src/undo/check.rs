@@ -32,7 +32,7 @@ const RESERVE_DIVISOR: u64 = 10;
 
 /// The writes do not fit into the cluster's quota.
 #[derive(Debug, thiserror::Error)]
-#[error("the undo needs {}, and may take only {} of the quota. Raise --quota-backend-bytes, or free space", size(*.needed), size(*.usable))]
+#[error("the undo needs {}, and may take only {} of the quota. Raise --quota-backend-bytes, or free space. Then disarm any alarm", size(*.needed), size(*.usable))]
 pub struct NoRoom {
     needed: u64,
     usable: u64,

@@ -50,6 +50,8 @@ pub(super) struct Header {
     pub planned_at: i64,
     #[prost(bool, tag = "7")]
     pub is_revert: bool,
+    #[prost(bool, tag = "8")]
+    pub is_from_other_history: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]

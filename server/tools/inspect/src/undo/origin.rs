@@ -80,10 +80,14 @@ impl Origin {
     /// The quick part of [`Origin::check`].
     pub fn check_identity(&self, identity: &Identity) -> Result<()> {
         let histories = self.history.as_ref().zip(identity.lineage.last());
+        let is_same = identity.cluster_id == self.cluster_id
+            && histories.is_none_or(|(planned, found)| planned == found);
+        let is_continued = self
+            .history
+            .as_ref()
+            .is_some_and(|planned| identity.continued.contains(planned));
         ensure!(
-            identity.cluster_id == self.cluster_id
-                && identity.revision >= self.revision
-                && histories.is_none_or(|(planned, found)| planned == found),
+            (is_same || is_continued) && identity.revision >= self.revision,
             OtherCluster
         );
         Ok(())
@@ -176,7 +180,8 @@ async fn compare_keys(earlier: &State, later: &State, span: &Span) -> Result<Opt
             {
                 return Ok(Some(false));
             }
-            compared += 1;
+            // Many clusters create the same key first. So a key that has changed since can only disprove.
+            compared += usize::from(kv.mod_revision <= earlier.revision);
         }
     }
     Ok((compared > 0).then_some(true))

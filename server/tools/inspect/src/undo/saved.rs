@@ -40,9 +40,9 @@ impl Cursor {
     }
 }
 
-/// The step that takes back a written one.
+/// The step that reverts one which is written, or may be.
 fn invert(Entry { step, outcome, .. }: Entry) -> Option<Step> {
-    let Outcome::Written(revision) = outcome else {
+    let (Outcome::Written(revision) | Outcome::Sent(revision)) = outcome else {
         return None;
     };
     Some(Step {
@@ -54,6 +54,20 @@ fn invert(Entry { step, outcome, .. }: Entry) -> Option<Step> {
     })
 }
 
+/// Why the values of a plan go into a new one.
+#[derive(Clone, Copy, PartialEq)]
+enum Renewal {
+    /// To resume it in another history.
+    Rest,
+    /// To revert it there.
+    Inverse,
+    AfterRevert,
+}
+
+fn derive_id(id: u64, distinction: u64) -> u64 {
+    (id.rotate_left(32) ^ distinction).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}
+
 impl Plan {
     /// Opens a saved plan, to carry out its rest.
     ///
@@ -63,8 +77,10 @@ impl Plan {
         let plan = Self::open(path, cluster.clone())?.verify().await?;
         let revert = plan_path(plan.file.folder(), plan.revert_id());
         if revert.exists() && Self::open(&revert, cluster)?.verify().await?.written > 0 {
-            let inverts = false;
-            let renewed = plan.renew(inverts).await?.save()?;
+            let renewed = plan
+                .renew(rand::random(), Renewal::AfterRevert)
+                .await?
+                .save()?;
             bail!(
                 "this plan was begun, and then reverted. For a new plan with its values, run 'cairn undo' with --resume {}",
                 renewed.display()
@@ -73,7 +89,7 @@ impl Plan {
         Ok(plan)
     }
 
-    /// The plan that takes back exactly the writes of a saved one. If that has begun, it is continued.
+    /// The plan that reverts exactly the writes of a saved one. If that has begun, it is continued.
     ///
     /// # Errors
     /// As for [`Plan::resume`].
@@ -88,7 +104,11 @@ impl Plan {
         let mut file = undone.begin_successor(undone.revert_id(), inverts).await?;
         let mut leases = Leases::new(&*cluster);
         for entry in undone.file.entries() {
-            if let Some(step) = invert(entry?) {
+            // The history has shown that a transaction which is still marked as sent was not applied.
+            if let Some(step) = Some(entry?)
+                .filter(|entry| !entry.outcome.is_open())
+                .and_then(invert)
+            {
                 file.push(&step, leases.check(&step).await?)?;
             }
         }
@@ -96,12 +116,43 @@ impl Plan {
         Self::load(file, cluster)
     }
 
-    /// A new plan for this cluster, from the saved plan of any. With `inverts`, it takes back the writes of that one.
+    /// A new plan for this cluster, from the saved plan of any. With `inverts`, it reverts the writes of that one.
     ///
     /// # Errors
     /// The file is damaged or in use, or the cluster fails.
     pub async fn transfer(path: &Path, cluster: Arc<dyn Writable>, inverts: bool) -> Result<Self> {
-        Self::open(path, cluster)?.renew(inverts).await
+        let old = Self::open(path, cluster.clone())?;
+        // Each history gets one such plan, so a repeated command makes no change twice.
+        let identity = cluster.identity(&old.span).await?;
+        let history = u64::from(crc32c::crc32c(identity.lineage.concat().as_bytes()));
+        let [forward, backward] =
+            [old.id(), old.revert_id()].map(|id| derive_id(id, !identity.cluster_id ^ history));
+
+        let continued = plan_path(old.file.folder(), forward);
+        if inverts
+            && continued.exists()
+            && let Ok(revert) = Self::revert(&continued, cluster.clone()).await
+        {
+            ensure!(
+                revert.summary.writes() == 0,
+                "another plan has continued this one here. Revert that first: --revert {}",
+                continued.display()
+            );
+        }
+        let (id, renewal) = if inverts {
+            (backward, Renewal::Inverse)
+        } else {
+            (forward, Renewal::Rest)
+        };
+        let saved = plan_path(old.file.folder(), id);
+        if !saved.exists() {
+            return old.renew(id, renewal).await;
+        }
+        match Self::resume(&saved, cluster).await {
+            // Without IDs, two restores look the same.
+            Err(error) if error.is::<OtherCluster>() => old.renew(rand::random(), renewal).await,
+            resumed => resumed,
+        }
     }
 
     fn open(path: &Path, cluster: Arc<dyn Writable>) -> Result<Self> {
@@ -109,14 +160,24 @@ impl Plan {
     }
 
     /// Plans each change again whose key has the value that it was to replace.
-    async fn renew(&self, inverts: bool) -> Result<Self> {
-        let mut file = self.begin_successor(rand::random(), inverts).await?;
+    async fn renew(&self, id: u64, renewal: Renewal) -> Result<Self> {
+        let mut file = self
+            .begin_successor(id, renewal == Renewal::Inverse)
+            .await?;
         let (mut cursor, mut leases) = (Cursor::new(self), Leases::new(&*self.cluster));
         for entry in self.file.entries() {
-            let step = if inverts {
-                invert(entry?)
+            let entry = entry?;
+            let guarded_since = match entry.outcome {
+                // This history may have that write, and a later deletion.
+                Outcome::Written(revision) if renewal != Renewal::AfterRevert => {
+                    revision.min(file.header.planned_at)
+                }
+                _ => file.header.planned_at,
+            };
+            let step = if renewal == Renewal::Inverse {
+                invert(entry)
             } else {
-                Some(entry?.step)
+                Some(entry.step)
             };
             // A key that the first plan has skipped has no values.
             let Some(step) = step.filter(|step| step.wanted != step.replaced) else {
@@ -132,7 +193,7 @@ impl Plan {
             file.push(
                 &Step {
                     guard,
-                    guarded_since: file.header.planned_at,
+                    guarded_since,
                     ..step
                 },
                 outcome,
@@ -160,9 +221,9 @@ impl Plan {
         PlanFile::create(self.file.folder(), header)
     }
 
-    /// The same writes always get the same revert, so a repeated command takes nothing back twice.
+    /// The same writes always get the same revert, so a repeated command reverts nothing twice.
     fn revert_id(&self) -> u64 {
-        (self.id().rotate_left(32) ^ self.written).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+        derive_id(self.id(), self.written)
     }
 
     /// Checks that the cluster has the plan's history, and settles the transaction that was on its way.
