@@ -2,6 +2,7 @@
 //! archives, and the crate `inspect` compares them with a model.
 
 use std::{
+    collections::BTreeMap,
     ffi::OsStr,
     fs,
     io::{BufRead, BufReader, Write},
@@ -10,6 +11,7 @@ use std::{
 };
 
 use e2e::{Etcdctl, Kind, Server, etcdctl::assert_success, pages, process::signal, program, tool};
+use rand::{Rng, SeedableRng, rngs::StdRng};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -673,4 +675,73 @@ fn plan_outlasts_a_switchover_with_both_sites_as_endpoints() {
     west.run_ok("standby switchover");
     run(line_after(&done.output, "these writes: "));
     assert_eq!(west.run_ok("get key"), "key\nvalue\n");
+}
+
+#[test]
+fn two_undos_are_reverted_in_reverse_order() {
+    let fixture = Fixture::start(Kind::Cairn, &[]);
+    let revisions = ["1", "2", "3"].map(|value| fixture.store.put(&["k"], value.as_bytes(), 0));
+    let [first, second] = [revisions[1], revisions[0]].map(|revision| {
+        let done = fixture.run(&format!("undo k --to {revision} --yes"));
+        format!("{} --yes", line_after(&done.output, "these writes: "))
+    });
+    fixture.run(&second).assert(0, &[]);
+    fixture.run(&first).assert(3, &["add --by-value"]);
+    fixture.run(&format!("{first} --by-value")).assert(0, &[]);
+    assert_eq!(fixture.values("k")[0].1, b"3");
+}
+
+/// The law of `inspect`'s property test, through the printed commands. So it can also try other releases.
+#[test]
+fn random_undo_and_its_revert_keep_the_writes_of_others() {
+    let seed = e2e::setting("CAIRN_SEED", 1);
+    let mut random = StdRng::seed_from_u64(seed);
+    let fixture = Fixture::start(Kind::Cairn, &["--max-txn-ops=4"]);
+    let keys = || BTreeMap::from_iter(fixture.values("/"));
+    // With few values, others often write what the undo would.
+    let mut write_some = |count| {
+        let writes = (0..count).map(|_| {
+            (
+                format!("/{}", random.random_range(0..40)),
+                vec![random.random_range(b'a'..=b'b')],
+            )
+        });
+        BTreeMap::from_iter(
+            writes
+                .inspect(|(key, value)| _ = fixture.store.put(&[key], value, 0))
+                .map(|(key, value)| (key.into_bytes(), value)),
+        )
+    };
+
+    for round in 0..6 {
+        write_some(20);
+        let (revision, mut expected) = (fixture.store.put(&["/marker"], b"v", 0), keys());
+        fixture.run("del --prefix /").assert(0, &[]);
+        write_some(10);
+        let mut undo = fixture.command(&format!("undo --prefix / --to {revision}"));
+        let mut undo = undo
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .spawn()
+            .unwrap();
+        let mut lines = BufReader::new(undo.stdout.take().unwrap())
+            .lines()
+            .map(Result::unwrap);
+        lines.next();
+
+        expected.extend(write_some(10));
+        let mut without_undo = keys();
+        undo.stdin.take().unwrap().write_all(b"y\n").unwrap();
+        let output = Vec::from_iter(lines).join("\n");
+        undo.wait().unwrap();
+        assert_eq!(keys(), expected, "CAIRN_SEED={seed}, undo {round}");
+
+        without_undo.extend(write_some(5));
+        if round % 2 == 1 {
+            fixture.store.compact(fixture.store.put(&["other"], b"", 0));
+        }
+        fixture.run(&format!("{} --yes", line_after(&output, "these writes: ")));
+        assert_eq!(keys(), without_undo, "CAIRN_SEED={seed}, revert {round}");
+    }
 }

@@ -317,7 +317,7 @@ fn program_is_ended_when_its_lock_is_lost() {
             "--",
             "/bin/sh",
             "-c",
-            "trap '' TERM; sleep 100 & echo $! runs; wait",
+            "trap '' TERM; echo $(sleep 100 >&2 & echo $!) runs; sleep 100",
         ];
         let mut holder = Process::cairn(&folder.path().join("holder"), &arguments, &[]);
         holder.wait_for(" runs");

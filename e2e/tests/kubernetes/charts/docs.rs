@@ -50,10 +50,7 @@ const EXCUSED_COMMANDS: &[(&str, &str)] = &[
         "cairn backup verify --all --history ID",
         "the `backups` tests use both flags",
     ),
-    (
-        "cairn snapshot save db.snapshot",
-        "the `takeover` tests run it",
-    ),
+    ("etcdctl snapshot save", ONLY_MENTIONED),
     (
         "cairn snapshot restore db.snapshot --data-dir NEW-DIRECTORY",
         "the `takeover` tests run it",
@@ -71,7 +68,7 @@ const EXCUSED_COMMANDS: &[(&str, &str)] = &[
         "it involves only kubectl, and a tested command writes its input files",
     ),
     ("cairn auth disable", COVERED_BY_MODEL),
-    ("etcdctl auth enable", COVERED_BY_MODEL),
+    ("cairn auth enable", COVERED_BY_MODEL),
     ("etcdctl member add", ONLY_MENTIONED),
     ("etcdctl member remove", ONLY_MENTIONED),
     ("etcdctl member update", ONLY_MENTIONED),

@@ -211,6 +211,9 @@ pub struct UndoFlags {
     /// Revert the writes of this saved plan
     #[arg(long, value_name = "FILE")]
     pub revert: Option<PathBuf>,
+    /// With --resume or --revert, also write the keys that were written since, if they have the expected value
+    #[arg(long)]
+    pub by_value: bool,
     /// The point to return to; with --snapshot by default the end of the file
     #[arg(long, value_name = "POINT")]
     pub to: Option<String>,
@@ -389,23 +392,33 @@ pub(crate) fn parse(
     }
 }
 
-/// Turns etcdctl's `KEY --prefix` into `--prefix=KEY`. Without a key before it, the flag takes the next argument.
+/// Turns etcdctl's `KEY --prefix` into `--prefix=KEY`. Otherwise the flag takes the next argument, unless that is a flag.
 fn move_trailing_prefix_flag(name: &str, mut args: Vec<String>) -> Vec<String> {
     let command = commands()
         .into_iter()
         .find(|command| command.get_name() == name)
         .unwrap_or_default();
-    let Some(flag) = args.iter().position(|arg| arg == "--prefix") else {
-        return args;
+    let takes_value = |arg: &str| takes_value(&command, arg.split('=').next().unwrap_or(arg));
+    let is_switch = |index: &usize| match &args[*index][..] {
+        "--prefix" => args
+            .get(index + 1)
+            .is_none_or(|next| takes_value(next).is_some()),
+        "--prefix=true" => find_positional(&args, &[], takes_value).is_some(),
+        _ => false,
     };
-    let key = find_positional(&args[..flag], &[], |arg| takes_value(&command, arg));
-    if let Some(key) = key
-        && args.get(flag + 1).is_none_or(|next| next.starts_with('-'))
+    if let Some(flag) = (0..args.len())
+        .take_while(|index| args[*index] != "--")
+        .find(is_switch)
     {
         args.remove(flag);
-        // The argument of the other commands is a prefix anyway.
-        if [HISTORY, DIFF, UNDO].contains(&name) {
-            args[key].insert_str(0, "--prefix=");
+        match find_positional(&args, &[], takes_value) {
+            Some(key) if [HISTORY, DIFF, UNDO].contains(&name) => {
+                args[key].insert_str(0, "--prefix=")
+            }
+            // The argument of the other commands is a prefix anyway.
+            Some(_) => {}
+            // At the end, the parser reports that its value is missing.
+            None => args.push("--prefix".to_owned()),
         }
     }
     args
@@ -509,6 +522,9 @@ impl InspectTask {
                 if flags.resume.is_some() || flags.revert.is_some() {
                     return Ok(());
                 }
+                if flags.by_value {
+                    return Err("--by-value needs --resume or --revert".to_owned());
+                }
                 flags.keys.check()?;
                 require_point("to", &flags.to)
             }
@@ -559,6 +575,7 @@ mod tests {
                 "history --from 5 /a --prefix",
                 "history --prefix /a --from 5",
             ),
+            ("undo --prefix --to=5 /a", "undo /a --prefix=true --to 5"),
             ("du /a --prefix", "du /a"),
         ] {
             assert_eq!(parse(line).unwrap(), parse(same).unwrap(), "{line}");
@@ -571,6 +588,7 @@ mod tests {
             ("undo --prefix= --to 5", "--prefix is empty"),
             ("undo --prefix /a", "--to is missing"),
             ("undo /a --all-keys --to 5", "takes no key"),
+            ("undo --to 5 --prefix --dry-run", "a value is required"),
             ("undo --to 5", "either a key or --prefix"),
             ("undo /a --prefix /b --to 5", "either a key or --prefix"),
             ("undo /a --to 5 --leases keep", "--leases"),

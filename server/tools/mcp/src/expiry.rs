@@ -114,11 +114,11 @@ async fn sweep(
             let version = (kv.mod_revision, Bytes::copy_from_slice(&kv.key));
             match Job::decode(&kv).finished_ms {
                 Some(finished) if !age.is_zero() && finished < oldest_ms => expired.push(version),
-                Some(_) if jobs > 0 => _ = newest.insert(version),
+                Some(finished) if jobs > 0 => _ = newest.insert((finished, version)),
                 _ => {}
             }
             if newest.len() > jobs as usize {
-                expired.extend(newest.pop_first());
+                expired.extend(newest.pop_first().map(|(_, version)| version));
             }
         }
 

@@ -17,6 +17,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     process::{Child, Command},
     select,
+    signal::unix,
     time::{sleep, timeout},
 };
 use tonic::Code;
@@ -32,6 +33,7 @@ const DEFAULT_TTL_SECONDS: i64 = 60;
 /// A program gets SIGTERM this part of the TTL before its lease may end, and SIGKILL at that end.
 const KILL_DELAY_DIVISOR: u32 = 10;
 const MAX_KILL_DELAY: Duration = Duration::from_secs(2);
+const KEY_VARIABLE: &str = "ETCD_LOCK_KEY";
 /// A watch at a frozen member is silent, so the keys are also read at this interval.
 const READ_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -272,7 +274,7 @@ async fn compete(session: &Session<'_>, value: Bytes, ttl: i64, program: &[Bytes
     };
 
     if let Some(child) = &mut child {
-        end_program(child, kill_delay).await;
+        end_program(child, &candidate.key, kill_delay).await;
     }
     if let Err(error) = cluster
         .call(
@@ -302,13 +304,15 @@ async fn hold(
     };
     let spawned = Command::new(OsStr::from_bytes(name))
         .args(arguments.iter().map(|argument| OsStr::from_bytes(argument)))
-        .env("ETCD_LOCK_KEY", OsStr::from_bytes(&own.kvs[0].key))
+        .env(KEY_VARIABLE, OsStr::from_bytes(&own.kvs[0].key))
         .env("ETCD_LOCK_REV", revision_of(own).to_string())
         .stdin(Stdio::null())
         .spawn();
     let child = child.insert(spawned.with_context(|| format!("could not run {}", escape(name)))?);
 
     // As in etcdctl, a signal does not free the lock while the program runs. ctrl-C reaches that by itself.
+    // SIGHUP is caught only now, so that the program inherits the effect of nohup.
+    let _hangups = unix::signal(unix::SignalKind::hangup())?;
     let status = child.wait().await?;
     match status.code() {
         Some(0) => Ok(()),
@@ -318,17 +322,17 @@ async fn hold(
 }
 
 /// Ends a program that still runs, and all that it has started. In a process group of its own, it would lose the terminal.
-async fn end_program(child: &mut Child, kill_delay: Duration) {
+async fn end_program(child: &mut Child, key: &[u8], kill_delay: Duration) {
     if let Some(id) = child.id() {
-        let processes = signal_with_descendants(vec![id as i32], Signal::TERM);
+        let processes = signal_with_descendants(vec![id as i32], key, Signal::TERM);
         sleep(kill_delay).await;
-        signal_with_descendants(processes, Signal::KILL);
+        signal_with_descendants(processes, key, Signal::KILL);
         let _ = child.kill().await;
     }
 }
 
 /// Returns the processes that got the signal.
-fn signal_with_descendants(mut processes: Vec<i32>, signal: Signal) -> Vec<i32> {
+fn signal_with_descendants(mut processes: Vec<i32>, key: &[u8], signal: Signal) -> Vec<i32> {
     let id_and_parent = |entry: fs::DirEntry| {
         let status = fs::read_to_string(entry.path().join("status")).ok()?;
         let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
@@ -345,6 +349,15 @@ fn signal_with_descendants(mut processes: Vec<i32>, signal: Signal) -> Vec<i32> 
         .flatten()
         .filter_map(id_and_parent)
         .collect();
+
+    // One whose parent has ended still has the variable with this holder's key.
+    let variable = [KEY_VARIABLE.as_bytes(), b"=", key].concat();
+    let has_variable = |(id, _): &mut (i32, i32)| {
+        fs::read(format!("/proc/{id}/environ"))
+            .is_ok_and(|all| all.split(|byte| *byte == 0).any(|found| found == variable))
+    };
+    others.retain(|(id, _)| !processes.contains(id));
+    processes.extend(others.extract_if(.., has_variable).map(|(id, _)| id));
     while let Some(position) = others
         .iter()
         .position(|(_, parent)| processes.contains(parent))

@@ -244,7 +244,9 @@ async fn find_plan(command: &Inspect, flags: &UndoFlags) -> anyhow::Result<Plan>
         _ => return make_plan(command, flags).await,
     };
     let cluster = Arc::new(connect(command)?);
-    let opened = if inverts {
+    let opened = if flags.by_value && inverts == flags.revert.is_some() {
+        Plan::transfer(path, cluster.clone(), inverts).await
+    } else if inverts {
         Plan::revert(path, cluster.clone()).await
     } else {
         Plan::resume(path, cluster.clone()).await
@@ -263,6 +265,9 @@ async fn find_plan(command: &Inspect, flags: &UndoFlags) -> anyhow::Result<Plan>
         "give either --resume or --revert"
     );
 
+    if flags.to.is_some() {
+        note!("This is the saved plan. No flag changes its point or its keys.");
+    }
     // The flags of the first command may stay, but they cannot change its plan.
     if let (Some(Point::Revision(revision)), false) =
         (parse_point("to", flags.to.as_ref())?, plan.is_revert)
@@ -353,6 +358,9 @@ fn describe_plan(plan: &Plan) -> String {
     text += &list_keys(&plan.summary, &Action::ALL);
     if plan.summary.of(Action::SkipLeased).count > 0 {
         text += "Keys with a lease belong to running clients. To write them too, see --leases.\n";
+    }
+    if plan.is_revert && plan.summary.of(Action::Conflict).count > 0 {
+        text += "If a later undo and its revert have changed them, add --by-value.\n";
     }
     for warning in plan.warnings() {
         let _ = writeln!(text, "{warning}");

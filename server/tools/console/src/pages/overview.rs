@@ -216,6 +216,15 @@ fn describe_tolerance(picture: &Picture) -> String {
     )
 }
 
+/// Whether the endpoints are mixed up. A standby has the cluster ID 0.
+fn has_several_clusters(picture: &Picture) -> bool {
+    let mut ids = picture
+        .statuses()
+        .map(|status| status.header.unwrap_or_default().cluster_id)
+        .filter(|id| *id != 0);
+    ids.next().is_some_and(|first| ids.any(|id| id != first))
+}
+
 fn health_tile(picture: &Picture, has_alarms: bool) -> Markup {
     let (answering, asked) = (picture.statuses().count(), picture.endpoints.len());
     let passive_role = picture.passive_site().map(|status| status.role());
@@ -232,6 +241,7 @@ fn health_tile(picture: &Picture, has_alarms: bool) -> Markup {
         () if passive_role == Some(SiteRole::Standby) => ("good", "Standby"),
         () if passive_role.is_some() => ("danger", "Fenced"),
         () if picture.read_problem.is_some() => ("danger", "Unavailable"),
+        () if has_several_clusters(picture) => ("danger", "Several clusters"),
         () if has_alarms => ("danger", "Alarm"),
         () if answering < asked
             || picture

@@ -195,7 +195,7 @@ fn show_plan(app: &App, plan: Plan, warnings: &[String]) -> Markup {
                 (plan.warnings().join(" "))
             }
             @if app.options.allows_writes {
-                form method="post" action=(plan_link(&plan, "plan")) { button.danger[deletes].primary[!deletes] { (plan.summary.describe_writes()) } }
+                form method="post" action=(plan_link(&plan, "plan").with("writes", plan.summary.describe_writes())) { button.danger[deletes].primary[!deletes] { (plan.summary.describe_writes()) } }
             } @else {
                 p.notice.info { "This console only reads. To run the plan, start it with --write, or use 'cairn undo'." }
             }
@@ -216,7 +216,10 @@ async fn find_plan(app: &App, query: &Params) -> Result<Plan> {
     let (id, path) = named_plan(app, query, "plan").context(UNKNOWN)?;
     let shown = app.plans.take(id);
     if !path.exists() {
-        return shown.context(UNKNOWN);
+        // A revert keeps its ID when another tab plans it again.
+        return shown
+            .filter(|plan| query.bytes("writes") == plan.summary.describe_writes())
+            .context(UNKNOWN);
     }
     Plan::resume(&path, Arc::new(app.options.cluster.clone())).await
 }

@@ -348,6 +348,39 @@ fn lost_request_is_not_mistaken_for_an_equal_write_of_one_key() {
 }
 
 #[test]
+fn refused_request_is_not_mistaken_for_a_later_equal_write() {
+    let store = MemoryStore::new(
+        1,
+        &[
+            Write::Put("a/1".into(), 0),
+            Write::Put("a/2".into(), 0),
+            Write::DeletePrefix("a/".into()),
+        ],
+    );
+    let path = block_on(Plan::new(
+        &store.state(3),
+        store.clone(),
+        &options(&store, "a/"),
+    ))
+    .save()
+    .unwrap();
+    store.faults.lock().started_at = 4;
+    carry_out(
+        &store,
+        &path,
+        &store.changes(4, 3),
+        vec![Fault::SameChange, Fault::Full],
+    );
+    assert_eq!(
+        block_on(Plan::revert(&path, store))
+            .summary
+            .of(Action::Delete)
+            .first,
+        ["a/1"]
+    );
+}
+
+#[test]
 fn plan_file_is_private_locked_and_checked_before_any_write() {
     let (store, path) = save_plan(&["a/1", "a/2"]);
     assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
@@ -482,4 +515,32 @@ fn plan_is_carried_into_another_history_once_and_with_its_last_transaction() {
         assert_eq!(block_on(transfer(false)).summary.writes(), 0);
         assert_eq!(error_of(transfer(true)).is_none(), is_applied);
     }
+}
+
+#[test]
+fn revert_deletes_a_key_whose_lease_has_ended() {
+    let (store, lease) = (store_with(&["lock"]), 1_i64);
+    store
+        .change(|writer| writer.put_row(Family::Lease, &lease.to_be_bytes(), b"lease"))
+        .unwrap();
+    store.put("lock", "held", lease);
+    let options = Options {
+        leased: Leased::Detach,
+        ..options(&store, "lock")
+    };
+    let path = block_on(Plan::new(&store.state(2), store.clone(), &options))
+        .save()
+        .unwrap();
+    block_on(resume(&store, &path));
+
+    store
+        .change(|writer| writer.delete_row(Family::Lease, &lease.to_be_bytes()))
+        .unwrap();
+    assert_eq!(
+        block_on(Plan::revert(&path, store))
+            .summary
+            .of(Action::Delete)
+            .first,
+        ["lock"]
+    );
 }

@@ -273,19 +273,19 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Sends one transaction until it is answered. After an error, its entries stay marked as sent.
+    /// Sends one transaction until it is answered. Without an answer, its entries stay marked as sent.
     async fn send(&mut self, entries: &mut [Entry]) -> Result<Answer> {
         let plan = self.plan;
         for _ in 0..MAX_ATTEMPTS {
             let is_repeated = matches!(entries[0].outcome, Outcome::Sent(_));
             if is_repeated {
                 plan.origin().check(&plan.cluster, &plan.span).await?;
+                self.revision = *plan.cluster.revisions(&plan.span).await?.end();
                 if plan.find_sent(entries).await? {
                     return Ok(Answer::Applied);
                 }
-            } else {
-                plan.record(entries, Outcome::Sent(self.revision))?;
             }
+            plan.record(entries, Outcome::Sent(self.revision))?;
 
             let answer = match plan.cluster.txn(to_txn(entries)).await {
                 Ok(response) => {
@@ -301,8 +301,14 @@ impl Writer<'_> {
                     let reason = error
                         .downcast_ref()
                         .map_or("", |CallError(status)| status.message());
-                    // Other errors prove nothing: a member applies the request that takes it beyond its quota.
                     if !PARTIAL_REFUSALS.iter().any(|text| reason.contains(text)) {
+                        // A member applies the request that takes it beyond its quota, and then refuses it.
+                        if error.is::<CallError>()
+                            && let Ok(false) = plan.find_sent(entries).await
+                        {
+                            plan.record(entries, Outcome::Pending)?;
+                        }
+                        self.progress.add(entries);
                         return Err(error);
                     }
                     Answer::Refused(reason.to_owned())

@@ -102,14 +102,23 @@ impl Plan {
 
         let inverts = true;
         let mut file = undone.begin_successor(undone.revert_id(), inverts).await?;
-        let mut leases = Leases::new(&*cluster);
+        let (mut cursor, mut leases) = (Cursor::new(&undone), Leases::new(&*cluster));
         for entry in undone.file.entries() {
             // The history has shown that a transaction which is still marked as sent was not applied.
-            if let Some(step) = Some(entry?)
+            if let Some(mut step) = Some(entry?)
                 .filter(|entry| !entry.outcome.is_open())
                 .and_then(invert)
             {
-                file.push(&step, leases.check(&step).await?)?;
+                // Without the undo, the key would have ended with its lease.
+                if !leases.check(&step).await?.is_open() {
+                    step.wanted = None;
+                }
+                let outcome = match cursor.get(&step.key).await?.as_ref() {
+                    present if step.is_wanted(present) => Outcome::Skipped(Action::Unneeded),
+                    present if step.is_unchanged(present) => Outcome::Pending,
+                    _ => Outcome::Skipped(Action::Conflict),
+                };
+                file.push(&step, outcome)?;
             }
         }
         file.finish()?;
