@@ -212,7 +212,8 @@ async fn clients_leave_two_of_five() {
         (0, Fault::Throttled(10), "SlowNetwork"),
         (1, SLOW, "SlowDisk"),
     ];
-    let (_bed, client) = assert_clients_leave(&[Kind::Cairn; 5], go(), &faults).await;
+    let (bed, client) = assert_clients_leave(&[Kind::Cairn; 5], go(), &faults).await;
+    wait_until_served_by(&bed.start_client(go(), &[0]), &bed.ids[..1]).await;
     // A starved leader may lose what was forwarded to it. But no call fails because two members turn it away.
     for error in client
         .outcomes()

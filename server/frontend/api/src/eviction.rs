@@ -142,6 +142,8 @@ pub struct Visit {
     address: Option<IpAddr>,
     /// Whether the client has shown that it knows no other member.
     may_stay: AtomicBool,
+    /// Whether it has made a call during a drain.
+    has_called: AtomicBool,
 }
 
 impl Visit {
@@ -151,6 +153,25 @@ impl Visit {
             eviction,
             address,
             may_stay: AtomicBool::new(false),
+            has_called: AtomicBool::new(false),
+        }
+    }
+
+    /// Completes when the connection is to get a GOAWAY. Call it at the handshake.
+    pub fn end(self: Arc<Self>) -> impl Future<Output = ()> + Send {
+        let round = self.eviction.next_round(|_| true);
+        // Even the refusals of such a member are late. So no connection stays open to attract a call.
+        let is_late = self
+            .eviction
+            .trouble()
+            .is_some_and(|trouble| trouble.is_network && !trouble.is_blocked);
+        async move {
+            if is_late {
+                Box::pin(tokio::time::sleep(GO_WAKE_UP)).await;
+            }
+            if !is_late || self.has_called.load(Relaxed) {
+                round.await;
+            }
         }
     }
 
@@ -159,6 +180,7 @@ impl Visit {
         if !self.eviction.is_draining.load(Relaxed) || self.may_stay.load(Relaxed) {
             return Admission::Serve;
         }
+        self.has_called.store(true, Relaxed);
         let header = |name: &str| {
             head.fields()
                 .find(|(key, _)| *key == name.as_bytes())

@@ -236,11 +236,7 @@ impl Listener {
             if service.is_draining() {
                 Box::pin(tokio::time::sleep(api::eviction::HANDSHAKE_DELAY)).await;
             }
-            let evicted = self
-                .routes
-                .eviction
-                .as_ref()
-                .map(|eviction| eviction.next_round(|_| true));
+            let evicted = service.visit.clone().map(api::eviction::Visit::end);
             // Wait for the stop signal in a separate task. Polling it here would take a lock shared by all.
             let stop_waiter = AbortOnDropHandle::new(tokio::spawn(async move {
                 match evicted {

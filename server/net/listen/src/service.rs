@@ -45,7 +45,7 @@ pub(super) struct Service {
     /// This connection's account in the memory budget.
     pub budget_account: Option<Arc<Client>>,
     pub remote_end: Peer,
-    visit: Option<Visit>,
+    pub visit: Option<Arc<Visit>>,
 }
 
 impl Service {
@@ -57,7 +57,8 @@ impl Service {
             visit: routes
                 .eviction
                 .clone()
-                .map(|eviction| Visit::new(eviction, remote_end.remote.map(|remote| remote.ip()))),
+                .map(|eviction| Visit::new(eviction, remote_end.remote.map(|remote| remote.ip())))
+                .map(Arc::new),
             remote_end,
         }
     }
