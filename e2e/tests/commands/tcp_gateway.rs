@@ -337,3 +337,33 @@ fn endpoints_are_discovered_from_srv_records() {
     assert_eq!(code, expected_code);
     assert!(found.ends_with(&expected), "{found} / {expected}");
 }
+
+#[test]
+fn gateway_serves_while_nothing_reads_its_log() {
+    let folder = tempfile::tempdir().unwrap();
+    let member = Server::start(Kind::Cairn, folder.path(), &[]);
+    let (_unread, mut log) = std::os::unix::net::UnixStream::pair().unwrap();
+    log.set_nonblocking(true).unwrap();
+    while log.write(b"full").is_ok() {}
+    log.set_nonblocking(false).unwrap();
+
+    let address = format!("127.0.0.1:{}", free_port());
+    let gateway = Command::new(program(Kind::Cairn))
+        .args([
+            "gateway",
+            "start",
+            "--listen-addr",
+            &address,
+            "--endpoints",
+            member.url(),
+        ])
+        .stderr(std::os::fd::OwnedFd::from(log))
+        .spawn();
+    let mut gateway = gateway.unwrap();
+    let put =
+        crate::commands::inspect::cairn(&address, "put k v --dial-timeout=1m --command-timeout=1m")
+            .output();
+    gateway.kill().unwrap();
+    gateway.wait().unwrap();
+    assert_eq!(put.unwrap().stdout, b"OK\n");
+}

@@ -36,6 +36,7 @@ pub fn report_invalid_flags(problem: &str, log: Option<&Log>) -> ExitCode {
         (Err(error), Some(_)) => return report_invalid_flags(&format_error(&error), None),
         (Err(error), None) => eprintln!("{problem}\n{}", format_error(&error)),
     }
+    logging::flush();
     ExitCode::from(FAILED)
 }
 

@@ -42,7 +42,8 @@ const PASSWORD_FLAG: &str = "discovery-password";
 /// Replaces the password in the log.
 const REDACTED: &str = "***";
 
-/// Logs as etcd's sub-commands do: JSON to standard error, at level info, or debug with `verbose`.
+/// Logs as etcd's sub-commands do: JSON to standard error, at level info, or debug with `verbose`. The lines are queued:
+/// see [`flush`].
 pub fn init_default(verbose: bool) -> anyhow::Result<()> {
     let level = if verbose {
         LevelFilter::DEBUG
@@ -54,7 +55,7 @@ pub fn init_default(verbose: bool) -> anyhow::Result<()> {
         .with_default(level)
         .with_target("rmcp", LevelFilter::ERROR);
     let json = true;
-    let layer = tracing_subscriber::fmt::layer().with_writer(io::stderr);
+    let layer = tracing_subscriber::fmt::layer().with_writer(Queue::start(Box::new(io::stderr()))?);
     tracing_subscriber::registry()
         .with(
             layer

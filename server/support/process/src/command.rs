@@ -67,6 +67,7 @@ pub fn block_on<T, E: From<anyhow::Error>>(
         .context("could not start the runtime")?;
     let result = runtime.block_on(future);
     runtime.shutdown_background();
+    logging::flush();
     result
 }
 

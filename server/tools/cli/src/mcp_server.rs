@@ -47,6 +47,7 @@ async fn run(settings: &Mcp) -> anyhow::Result<()> {
                 error = format_error(&store.keep_running()),
                 "stopping the MCP server"
             );
+            logging::flush();
             std::process::exit(command::FAILED.into());
         });
     }

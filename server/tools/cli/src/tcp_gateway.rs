@@ -97,6 +97,7 @@ fn print_and_exit(problem: &str) -> anyhow::Result<()> {
     let mut output = io::stdout();
     // If standard output is closed, the problem cannot be reported.
     let _ = writeln!(output, "{problem}").and_then(|()| output.flush());
+    logging::flush();
     std::process::exit(i32::from(FAILED))
 }
 
