@@ -152,6 +152,14 @@ fn finished_jobs_never_run_again_and_expire() {
             0,
         );
         store.put(&["mcp/jobs/q/done/undated"], b"{}", 0);
+        store.put(
+            &["mcp/jobs/idle/done/a", "mcp/jobs/idle/dead/b"],
+            br#"{"finished_ms": 1, "expires_ms": 1}"#,
+            0,
+        );
+        let recent = json!({"finished_ms": e2e::availability::unix_millis(), "expires_ms": 1});
+        store.put(&["mcp/jobs/idle/done/d"], recent.to_string().as_bytes(), 0);
+        store.put(&["mcp/jobs/idle/done/c"], br#"{"finished_ms": 1}"#, 0);
         for (id, kept) in [("c", "c"), ("b", "b c"), ("a", "a b")] {
             mcp.expect_success("add_job", json!({"queue": "q", "id": id, "payload": "p"}));
             mcp.expect_success("complete_job", json!({"handle": take()["handle"]}));
@@ -162,6 +170,12 @@ fn finished_jobs_never_run_again_and_expire() {
                 .collect();
             wait_until("the sweep", || done() == kept);
         }
+
+        wait_until("the sweep of the idle queue", || {
+            let listed = mcp.expect_success("list", json!({"space": "jobs", "prefix": "idle/"}));
+            field_of_each(&listed["entries"], "key")
+                == json!(["idle/dead/b", "idle/done/c", "idle/done/d"])
+        });
 
         // As after an undo, before a job is taken and while it runs.
         store.put(&["mcp/jobs/q/open/a", "mcp/jobs/q/open/x"], b"{}", 0);

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use inspect::{Cluster, Span, State, Writable};
+use inspect::{Cluster, Span, State, Writable, if_permitted};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use proto::etcdserverpb::TxnRequest;
@@ -21,6 +21,7 @@ use tracing::warn;
 
 use crate::{
     call::Call,
+    layout::Space,
     limits::MAX_SCANS,
     queue::{DONE, Job, OPEN, Queue},
     txn,
@@ -48,6 +49,7 @@ pub(crate) struct Expiry {
     retention: Retention,
     /// For each queue, the time of its last sweep and the completions since.
     queues: Mutex<HashMap<Bytes, (Instant, u32)>>,
+    all_swept_at: Mutex<Option<Instant>>,
     permits: Arc<Semaphore>,
 }
 
@@ -56,6 +58,7 @@ impl Expiry {
         Self {
             retention,
             queues: Mutex::default(),
+            all_swept_at: Mutex::default(),
             permits: Arc::new(Semaphore::new(MAX_SCANS)),
         }
     }
@@ -67,14 +70,42 @@ impl Expiry {
             && self.is_due(&folder)
         {
             let (cluster, open) = (call.cluster(), queue.key(OPEN, ""));
+            let all_queues = call
+                .key_range(Space::Jobs, "")
+                .ok()
+                .filter(|_| self.is_due_for_all());
             let task = tokio::spawn(async move {
-                if let Err(error) = sweep(cluster, &Span::Prefix(folder), &open, retention).await {
+                let mut swept =
+                    sweep(cluster.clone(), &Span::Prefix(folder), &open, retention).await;
+                if let Some(range) = all_queues {
+                    swept = swept.and(
+                        if_permitted(sweep_all(cluster, range.start, retention.age).await)
+                            .map(drop),
+                    );
+                }
+                if let Err(error) = swept {
                     warn!(%error, "could not delete the expired jobs");
                 }
                 drop(permit);
             });
             let _ = timeout(SWEEP_WAIT, task).await;
         }
+    }
+
+    /// When a job expires that is completed now, in milliseconds since 1970.
+    pub fn deadline_ms(&self) -> Option<i64> {
+        let age = Some(self.retention.age).filter(|age| !age.is_zero())?;
+        Some(Timestamp::now().checked_add(age).ok()?.as_millisecond())
+    }
+
+    fn is_due_for_all(&self) -> bool {
+        let (age, mut swept_at) = (self.retention.age, self.all_swept_at.lock());
+        let is_due =
+            !age.is_zero() && swept_at.is_none_or(|at| at.elapsed() >= age / SWEEP_DIVISOR);
+        if is_due {
+            *swept_at = Some(Instant::now());
+        }
+        is_due
     }
 
     fn is_due(&self, folder: &Bytes) -> bool {
@@ -122,26 +153,72 @@ async fn sweep(
             }
         }
 
-        // If another process has been faster with one of them, the next sweep gets the others.
-        for versions in expired.chunks(DELETIONS_PER_TXN) {
-            let compare = versions
+        let open = |done: &Bytes| [open_folder, &done[folder.name().len()..]].concat().into();
+        let expired: Vec<_> = expired
+            .into_iter()
+            .map(|(revision, done)| Expired {
+                revision,
+                open: open(&done),
+                done,
+            })
+            .collect();
+        delete(&cluster, &expired).await?;
+    }
+    Ok(())
+}
+
+/// Covers the queues that are no longer used. Their servers may have had other flags, so each job's own deadline counts too.
+async fn sweep_all(cluster: Arc<Cluster>, prefix: Bytes, age: Duration) -> anyhow::Result<()> {
+    let (span, now_ms) = (
+        Span::Prefix(prefix.clone()),
+        Timestamp::now().as_millisecond(),
+    );
+    let mut pages = State::at(cluster.clone(), &span, None).await?.pages(&span);
+    while let Some(kvs) = pages.next().await? {
+        let expired = kvs.iter().filter_map(|kv| {
+            let (queue, rest) = str::from_utf8(&kv.key[prefix.len()..])
+                .ok()?
+                .split_once('/')?;
+            let (folder, id) = rest.split_once('/')?;
+            let job = (folder == DONE).then(|| Job::decode(kv))?;
+            let kept_until = job
+                .finished_ms?
+                .saturating_add(age.as_millis().try_into().ok()?);
+            (kept_until.max(job.expires_ms?) < now_ms).then(|| Expired {
+                revision: kv.mod_revision,
+                done: kv.key.clone(),
+                open: [&prefix, format!("{queue}/{OPEN}/{id}").as_bytes()]
+                    .concat()
+                    .into(),
+            })
+        });
+        delete(&cluster, &expired.collect::<Vec<_>>()).await?;
+    }
+    Ok(())
+}
+
+struct Expired {
+    revision: i64,
+    done: Bytes,
+    /// An undo may have opened the job again. Without its result, it would run twice.
+    open: Bytes,
+}
+
+/// If another process has been faster with one of them, the next sweep gets the others.
+async fn delete(cluster: &Cluster, expired: &[Expired]) -> anyhow::Result<()> {
+    for jobs in expired.chunks(DELETIONS_PER_TXN) {
+        let request = TxnRequest {
+            compare: jobs
                 .iter()
-                .map(|(revision, key)| txn::has_revision(key, *revision))
-                .collect();
-            // An undo may have opened the job again. Without its result, it would run twice.
-            let open = |done: &Bytes| [open_folder, &done[folder.name().len()..]].concat().into();
-            let success = versions
+                .map(|job| txn::has_revision(&job.done, job.revision))
+                .collect(),
+            success: jobs
                 .iter()
-                .flat_map(|(_, key)| [txn::delete(key), txn::delete(&open(key))])
-                .collect();
-            cluster
-                .txn(TxnRequest {
-                    compare,
-                    success,
-                    failure: Vec::new(),
-                })
-                .await?;
-        }
+                .flat_map(|job| [txn::delete(&job.done), txn::delete(&job.open)])
+                .collect(),
+            failure: Vec::new(),
+        };
+        cluster.txn(request).await?;
     }
     Ok(())
 }

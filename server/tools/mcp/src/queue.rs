@@ -90,6 +90,9 @@ pub(crate) struct Job {
     /// When it was completed, in milliseconds since 1970. Only such jobs expire.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub finished_ms: Option<i64>,
+    /// From then on, the server of any queue may delete it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires_ms: Option<i64>,
     /// The fields of other clients.
     #[serde(flatten)]
     pub others: Map<String, Value>,

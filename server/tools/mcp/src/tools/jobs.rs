@@ -191,6 +191,7 @@ impl Tool for CompleteJob {
         let complete = |job: &mut Job| {
             job.result = self.result;
             job.finished_ms = Some(Timestamp::now().as_millisecond());
+            job.expires_ms = call.shared.expiry.deadline_ms();
             JobState::Done
         };
         end_attempt(call, &self.handle, &[JobState::Done], complete).await
