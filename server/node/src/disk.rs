@@ -291,7 +291,7 @@ fn find_stale_alarm(
 }
 
 /// The quota of the store, in bytes.
-fn quota(shared: &Shared) -> i64 {
+pub(super) fn quota(shared: &Shared) -> i64 {
     state::cost::quota(shared.settings.quota_bytes).unwrap_or(i64::MAX)
 }
 

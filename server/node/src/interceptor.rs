@@ -14,15 +14,16 @@ use audit::Audit;
 use bytes::Bytes;
 use client::collector_channel;
 use config::{AuditLog, Config};
-use limiter::{Limiter, Rules};
+use limiter::{Limiter, Room, Rules};
 use logging::RotatingFile;
+use mvcc::{Revision, Selection};
 use proto::etcdserverpb::RangeRequest;
 use reload::Changes;
 use state::{AuthInfo, Published};
 use tls::Tls;
 use tokio::{
     task::{JoinSet, spawn_blocking},
-    time::sleep,
+    time::{Instant, sleep},
 };
 use tracing::{info, warn};
 
@@ -35,6 +36,10 @@ use super::{
 const DROP_IDLE_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the limiter drops its records of leases that no longer exist.
 const DROP_LEASES_INTERVAL: Duration = Duration::from_millis(100);
+/// A scan of the history reads this much at a time.
+const HISTORY_PIECE_BYTES: usize = 4 << 20;
+/// After a scan, the next one waits this many times as long. Each new client can ask for one.
+const HISTORY_PAUSE_FACTOR: u32 = 4;
 /// Maximum size of the file of limits.
 const MAX_FILE_BYTES: usize = 1 << 20;
 const COLLECTOR_DIAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -133,6 +138,7 @@ pub(super) fn spawn(tasks: &mut JoinSet<()>, shared: &Arc<Shared>, config: &Conf
         Arc::clone(shared),
         Arc::clone(limiter),
     ));
+    tasks.spawn(count_history(Arc::clone(shared), Arc::clone(limiter)));
 
     let task_limiter = Arc::clone(limiter);
     tasks.spawn(async move {
@@ -206,7 +212,67 @@ async fn count_bytes_under_prefixes(shared: Arc<Shared>, limiter: Arc<Limiter>) 
     }
 }
 
+/// Counts the history that prefixes had when they got their limit.
+async fn count_history(shared: Arc<Shared>, limiter: Arc<Limiter>) {
+    loop {
+        let began = Instant::now();
+        limiter.track_users(shared.published.load().auth.user_names());
+        let until = limiter.storage_usage().begin_history_scan(room(&shared));
+        let mut next = Revision::start(0);
+        while until.is_some_and(|until| next.main <= until) {
+            let view = shared
+                .published
+                .load()
+                .view
+                .map_snapshot(Snapshot::without_cache_fill);
+            let from = next.max(Revision::start(view.compact_revision() + 1));
+            if from.main > view.revision() {
+                break;
+            }
+            let limiter = Arc::clone(&limiter);
+            match spawn_blocking(move || count_piece(&view, from, &limiter)).await {
+                Ok(Ok(end)) => next = end,
+                Ok(Err(error)) => return shared.fail_node(error),
+                Err(_) => return,
+            }
+        }
+        sleep(DROP_IDLE_INTERVAL + HISTORY_PAUSE_FACTOR * began.elapsed()).await;
+    }
+}
+
+/// Returns where the next piece begins.
+fn count_piece(
+    view: &mvcc::View<Snapshot>,
+    from: Revision,
+    limiter: &Limiter,
+) -> Result<Revision, mvcc::Error> {
+    let usage = limiter.storage_usage();
+    let piece = view.history(from, HISTORY_PIECE_BYTES, |revision, key| {
+        if usage.is_in_history_scan(revision.main, key) {
+            Selection::EventWithPrevious
+        } else {
+            Selection::Skip
+        }
+    })?;
+    for (revision, event) in &piece.events {
+        usage.record_scanned_history(revision.main, &event.key, event.history_bytes());
+    }
+    Ok(piece.next)
+}
+
+fn room(shared: &Shared) -> Room {
+    Room {
+        quota: crate::disk::quota(shared).unsigned_abs(),
+        compacted: *shared.compacted.borrow(),
+        used: shared.published.load().view.size_in_use().unsigned_abs(),
+    }
+}
+
 impl InterceptorBackend for NodeBackend {
+    fn room(&self) -> Room {
+        room(self.shared())
+    }
+
     fn interceptor(&self) -> Option<&Interceptor> {
         self.shared().interceptor.as_ref()
     }

@@ -698,3 +698,88 @@ async fn fair_share_delays_only_flooding_client() {
     .await;
     assert_eq!(account(url, "127.0.0.1").await.delayed, 0);
 }
+
+#[tokio::test]
+async fn history_of_one_prefix_leaves_room_for_the_others() {
+    const VALUE_BYTES: usize = 100_000;
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("limits.yaml");
+    replace(&file, b"prefixes: [{prefix: '', storedBytes: 9MB}, {prefix: a/, storedBytes: 1MB}, {prefix: b/, storedBytes: 1MB}]");
+    let mut server = Server::start(
+        Kind::Cairn,
+        folder.path(),
+        &[&limits_flag(&file), "--quota-backend-bytes=10000000"],
+    );
+    let url = &server.url().to_owned();
+    put_sized(url, "a/k", VALUE_BYTES).await.unwrap();
+
+    // Each of these small requests writes the large value again.
+    let channel = client::channel(url);
+    let copy = PutRequest {
+        key: "a/k".into(),
+        ignore_value: true,
+        ..PutRequest::default()
+    };
+    join_all((0..200).map(async |_| KvClient::new(channel.clone()).put(copy.clone()).await)).await;
+    while put_sized(url, "a/k", VALUE_BYTES).await.is_ok() {}
+    let used = client::status(url).await.db_size_in_use;
+    assert!((7_300_000..7_900_000).contains(&used), "{used}");
+
+    for _ in 0..2 {
+        put_sized(url, "b/k", 3 * VALUE_BYTES).await.unwrap();
+        let refused = eventually("the count of the history", async || {
+            put_sized(url, "a/small", 1).await.err().ok_or(())
+        })
+        .await;
+        assert!(
+            refused.message().contains("the history under \"a/\""),
+            "{refused}"
+        );
+        server.stop();
+        server.restart();
+    }
+
+    let etcdctl = etcdctl(&server);
+    assert_success(run(&etcdctl, "del a/k"));
+    let revision = client::status(url).await.header.unwrap().revision;
+    assert_success(run(&etcdctl, &format!("compaction {revision} --physical")));
+    for _ in 0..60 {
+        put_sized(url, "a/k", VALUE_BYTES).await.unwrap();
+    }
+    assert_eq!(assert_success(run(&etcdctl, "alarm list")), "");
+}
+
+#[tokio::test]
+async fn history_counts_for_its_user_before_that_calls_the_member() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("limits.yaml");
+    replace(&file, b"{clients: [{name: '*', keyPrefix: '{user}/', storedBytes: 50kB}], prefixes: [{prefix: '', storedBytes: 90kB}]}");
+    let flags = [
+        &limits_flag(&file),
+        "--quota-backend-bytes=400000",
+        LOW_BCRYPT_COST_FLAG,
+    ];
+    let mut server = Server::start(Kind::Cairn, folder.path(), &flags);
+    let etcdctl = etcdctl(&server);
+    add_users(&etcdctl);
+    let put = |user: &str, key: &str, bytes: usize| {
+        run(&etcdctl, &format!("{user} put {key} {}", "v".repeat(bytes))).errors
+    };
+    let refusal = (0..50)
+        .map(|_| put(AS_ANN, "ann/k", 10_000))
+        .find(|errors| !errors.is_empty());
+    assert!(refusal.unwrap().contains("the history under"));
+
+    server.stop();
+    server.restart();
+    for _ in 0..4 {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        assert_eq!(put(AS_BOB, "bob/k", 5000), "");
+    }
+    assert!(put(AS_ANN, "ann/k", 1).contains("the history under"));
+    assert!(put(AS_ANN, "bob/k", 120_000).contains("permission denied"));
+    assert_eq!(
+        assert_success(run(&etcdctl, &format!("{AS_ROOT} alarm list"))),
+        ""
+    );
+}

@@ -127,6 +127,18 @@ impl Changes {
         })
     }
 
+    /// Like [`Changes::growth`], with [`Event::history_bytes`].
+    pub fn history_bytes(&self) -> impl Iterator<Item = (i64, &[u8], u64)> {
+        self.changes.iter().map(|change| {
+            let bytes = (change.kv.len() as u64).saturating_add_signed(-change.growth);
+            (
+                change.revision.main,
+                self.batch.bytes_at(change.key),
+                bytes + change.kind.history_overhead(),
+            )
+        })
+    }
+
     /// Converts changes to events, and reads the previous versions that the batch did not keep.
     fn read_events<S: Read>(
         &self,

@@ -37,7 +37,28 @@ pub enum EventKind {
     Delete,
 }
 
+impl EventKind {
+    /// The bytes that a compaction frees of such a change, apart from KeyValues.
+    pub(crate) fn history_overhead(self) -> u64 {
+        /// The length of a revision as a row's key. A tombstone's has one more byte.
+        const KEY_BYTES: usize = 17;
+        let row = crate::rows::row_bytes(KEY_BYTES, 0).unsigned_abs();
+        match self {
+            Self::Put { create: true } => 0,
+            Self::Put { create: false } => row,
+            Self::Delete => 2 * row + 1,
+        }
+    }
+}
+
 impl Event {
+    /// The bytes of the quota that a later compaction frees: the previous version, and a tombstone.
+    pub fn history_bytes(&self) -> u64 {
+        let tombstone = (self.kind == EventKind::Delete).then_some(&self.kv);
+        let bytes: usize = self.prev.iter().chain(tombstone).map(Bytes::len).sum();
+        bytes as u64 + self.kind.history_overhead()
+    }
+
     /// The size that counts against queue limits: the bytes of the key and values.
     pub fn bytes(&self) -> usize {
         self.key.len() + self.kv.len() + self.prev.as_ref().map_or(0, Bytes::len)

@@ -126,6 +126,13 @@ impl Auth {
         self.enabled
     }
 
+    /// The names of all users.
+    pub fn user_names(&self) -> impl Iterator<Item = &str> {
+        self.users
+            .keys()
+            .filter_map(|name| str::from_utf8(name).ok())
+    }
+
     /// The auth revision. Each change of users or roles increments it; enabling authentication does not.
     pub fn revision(&self) -> u64 {
         self.revision

@@ -213,6 +213,8 @@ pub trait InterceptorBackend: Backend {
     fn key_count_at_most(&self, key: &[u8], range_end: &[u8]) -> u64;
     /// The length of a key's value in this member's state; `None` if the key does not exist.
     fn value_length(&self, key: &[u8]) -> Option<usize>;
+    /// How full the store is.
+    fn room(&self) -> limiter::Room;
     /// Whether a lease has at most `limit` keys in this member's state. The cost is bounded by `limit`.
     fn has_few_keys(&self, lease: i64, limit: usize) -> bool;
 }

@@ -231,6 +231,17 @@ impl Call {
             self.wait_for_limits(backend, &limiter, request_bytes)
                 .await
                 .map_err(|refused| refusal::to_status(&refused))?;
+            // As in etcd, the backend checks the quota before the permission. A forbidden put could raise NOSPACE for all.
+            let is_forbidden = |operation: &Operation| {
+                operation.kind == OperationKind::Put
+                    && !backend.is_permitted(self.user.as_deref(), true, &operation.key, &[])
+            };
+            if self.user.is_some()
+                && backend.room().is_scarce()
+                && self.description.operations.iter().any(is_forbidden)
+            {
+                return Err(crate::status::from_error(state::Error::PermissionDenied));
+            }
         }
         let audit = self.interceptor.audit.as_ref();
         if audit.is_some_and(|audit| self.is_recorded(audit) && audit.must_refuse_calls()) {
@@ -290,7 +301,16 @@ impl Call {
             deadline: self.client_info.deadline,
             added_bytes_under: &added_bytes_under,
         };
-        let permit = limiter.admit(admission_request).await?;
+        let mut permit = limiter.admit(admission_request).await?;
+        if !description.is_read {
+            let written_under = |prefix: &[u8]| {
+                let puts = operations.iter().filter(|operation| {
+                    operation.kind == OperationKind::Put && counts_toward_prefix(prefix, operation)
+                });
+                puts.map(|put| written_bytes(backend, put)).sum()
+            };
+            limiter.reserve_room(&mut permit, backend.room(), &written_under)?;
+        }
 
         // A new watcher counts toward all accounts. A new lease counts only toward the first, which is the client's.
         let is_watch = operations
@@ -413,6 +433,16 @@ fn overlaps(operation: &Operation, prefix: &[u8]) -> bool {
     // A range end of one zero byte means that the range has no upper bound.
     let extends_into_prefix = key < prefix && (end == b"\0" || end > prefix);
     key.starts_with(prefix) || extends_into_prefix
+}
+
+/// The size of the version that a put writes. With `ignore_value`, that has a copy of the stored value.
+fn written_bytes<B: AuthBackend>(backend: &B, put: &Operation) -> u64 {
+    let length = put
+        .value
+        .as_ref()
+        .map(|value| value.len())
+        .or_else(|| backend.value_length(&put.key));
+    (put.key.len() + length.unwrap_or(0) + KEY_OVERHEAD) as u64
 }
 
 /// The maximum number of bytes that puts can add to the store. A key that is in both branches of a transaction counts

@@ -9,7 +9,7 @@ use tokio::{
 };
 
 use crate::{
-    Account, AddedBytesFn, Limiter, Subject, shares::SeatTicket, stored::StorageReservation,
+    Account, AddedBytesFn, Limiter, Room, Subject, shares::SeatTicket, stored::StorageReservation,
 };
 
 /// Maximum estimated memory of one client's waiting calls. Further calls that would wait are refused at once.
@@ -107,6 +107,13 @@ pub enum Reason {
         /// The limit.
         limit: u64,
     },
+    /// A prefix with `storedBytes` would leave too little of the store's quota to the others.
+    History {
+        /// The prefix of the keys.
+        prefix: String,
+        /// The bytes of their history.
+        bytes: u64,
+    },
 }
 
 /// Why a call is refused. A refused call has had no effect.
@@ -137,6 +144,11 @@ impl fmt::Display for Refusal {
                 f,
                 "is at its limit of {limit} leases: revoke one, or attach several keys to one lease"
             ),
+            Reason::History { prefix, bytes } => write!(
+                f,
+                "would leave others too little of the store's quota: the history under {prefix:?} takes {bytes} bytes; \
+                 wait for the next compaction, or have the store compacted or its quota raised"
+            ),
             Reason::StoredBytes {
                 prefix,
                 used,
@@ -161,7 +173,7 @@ pub struct Permit {
     write_began: Option<Instant>,
     _concurrency_permits: Vec<OwnedSemaphorePermit>,
     _fair_share_seats: Option<SeatTicket>,
-    _storage_reservations: Vec<StorageReservation>,
+    storage_reservations: Vec<StorageReservation>,
 }
 
 impl Permit {
@@ -311,8 +323,32 @@ impl Limiter {
             write_began: (request.is_concurrency_limited && request.is_write).then(Instant::now),
             _concurrency_permits: permits,
             _fair_share_seats: seat,
-            _storage_reservations: reserved,
+            storage_reservations: reserved,
         })
+    }
+
+    /// Reserves the bytes that an admitted call writes under each prefix with a storage limit.
+    ///
+    /// # Errors
+    /// The history of such a prefix takes too much of the room.
+    pub fn reserve_room(
+        &self,
+        permit: &mut Permit,
+        room: Room,
+        written_under: AddedBytesFn<'_>,
+    ) -> Result<(), Refusal> {
+        for account in once(&permit.client).chain(&permit.prefixes) {
+            let limit = account.lock().storage_limit.clone();
+            if let Some(limit) = limit
+                && let bytes @ 1.. = written_under(&limit.prefix)
+            {
+                let reserved = self.storage_usage.reserve_room(limit.prefix, bytes, room);
+                permit
+                    .storage_reservations
+                    .push(reserved.map_err(|reason| account.refuse(reason, None))?);
+            }
+        }
+        Ok(())
     }
 
     /// Reserves the bytes that a call can add, under each storage limit that applies to it.

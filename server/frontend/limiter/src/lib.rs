@@ -20,6 +20,7 @@
 mod account;
 mod admission;
 mod bucket;
+mod history;
 mod leases;
 mod rules;
 mod shares;
@@ -33,6 +34,7 @@ use self::{account::StorageLimit, shares::Shares};
 pub use self::{
     account::{Account, LimitSlot, Subject, Usage},
     admission::{AdmissionRequest, Permit, Reason, Refusal},
+    history::Room,
     leases::Leases,
     rules::{Error, Rule, Rules},
     stored::{AddedBytesFn, PendingScan, StorageUsage},
@@ -49,6 +51,8 @@ pub struct Limiter {
     accounts: RwLock<Accounts>,
     shares: Arc<Shares>,
     storage_usage: Arc<StorageUsage>,
+    /// The prefixes of all users, also of those without an account.
+    user_prefixes: RwLock<Vec<stored::TrackedPrefix>>,
     leases: Leases,
 }
 
@@ -119,6 +123,18 @@ impl Limiter {
                 bytes,
             });
         account.set_rule(rule, storage_limit);
+    }
+
+    /// Counts the prefixes of these users before their first call. They may write through other members, and that history
+    /// would count for nobody, or for a prefix around all users.
+    pub fn track_users<'a>(&self, names: impl Iterator<Item = &'a str>) {
+        let rules = self.accounts.read().rules.clone();
+        let prefixes = names.take(MAX_ACCOUNTS).filter_map(|name| {
+            let subject = Subject::User(name.into());
+            let (prefix, _) = rules.rule_for(&subject).storage_limit_for(&subject)?;
+            Some(self.storage_usage.track_prefix(&prefix))
+        });
+        *self.user_prefixes.write() = prefixes.collect();
     }
 
     /// The account of a client. It is created with the client's first call.

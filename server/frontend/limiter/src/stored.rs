@@ -1,5 +1,7 @@
 //! Counts the bytes under each prefix that has a storage limit. A prefix is scanned once, at one revision. After that,
 //! applied changes keep its count exact, no matter which member received the writes.
+//!
+//! Its history is counted in the same way. The part before the scan is read only once room is scarce.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -9,7 +11,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::{Reason, account::StorageLimit};
+use crate::{Reason, Room, account::StorageLimit, history::History};
 
 /// Maximum number of changes that are counted without releasing the lock, which the admission of writes needs too.
 const CHANGES_PER_LOCK: usize = 4096;
@@ -47,6 +49,45 @@ struct Tally {
     bytes: i64,
     /// The bytes that running writes may still add.
     reserved: u64,
+    /// The history up to `scan_revision`, once its scan has begun.
+    earlier_history: Option<History>,
+    is_in_history_scan: bool,
+    later_history: History,
+    /// The bytes of running writes, also of those that replace a value.
+    writing: u64,
+}
+
+impl Tally {
+    fn compact_history(&mut self, compacted: i64) -> u64 {
+        let parts = self
+            .earlier_history
+            .iter_mut()
+            .chain([&mut self.later_history]);
+        parts.map(|history| history.compact(compacted)).sum()
+    }
+
+    fn reserved_mut(&mut self, is_history: bool) -> &mut u64 {
+        if is_history {
+            &mut self.writing
+        } else {
+            &mut self.reserved
+        }
+    }
+}
+
+impl State {
+    /// History counts only for the longest prefix of its key. A limit around all tenants would stop them together.
+    fn innermost(&mut self, key: &[u8]) -> Option<&mut Tally> {
+        let mut lengths = self.prefix_lengths.range(..=key.len());
+        let length = lengths.rfind(|length| self.tallies.contains_key(&key[..**length]))?;
+        self.tallies.get_mut(&key[..*length])
+    }
+
+    fn scanned_history(&mut self, revision: i64, key: &[u8]) -> Option<&mut History> {
+        let tally = self.innermost(key)?;
+        let is_wanted = tally.is_in_history_scan && revision <= tally.scan_revision?;
+        tally.earlier_history.as_mut().filter(|_| is_wanted)
+    }
 }
 
 /// A pending scan of a prefix. Pass it to [`StorageUsage::finish_scan`] with the bytes found.
@@ -92,9 +133,13 @@ impl StorageUsage {
         loop {
             {
                 let mut state = self.state.lock();
-                let mut tallies = state.tallies.iter_mut();
+                let unscanned = state
+                    .tallies
+                    .iter_mut()
+                    .filter(|(_, tally)| tally.scan_revision.is_none());
+                // Accounts and waiting writes hold references, so their prefixes come first.
                 if let Some((prefix, tally)) =
-                    tallies.find(|(_, tally)| tally.scan_revision.is_none())
+                    unscanned.max_by_key(|(prefix, _)| Arc::strong_count(prefix))
                 {
                     let (loaded, revision) = load();
                     tally.scan_revision = Some(revision);
@@ -146,12 +191,58 @@ impl StorageUsage {
         }
     }
 
+    /// Adds applied changes to the histories. Each is (revision, key, bytes that a compaction would free).
+    pub fn record_history<'a>(&self, changes: impl Iterator<Item = (i64, &'a [u8], u64)>) {
+        let mut changes = changes.peekable();
+        while changes.peek().is_some() {
+            let mut state = self.state.lock();
+            for (revision, key, bytes) in changes.by_ref().take(CHANGES_PER_LOCK) {
+                if let Some(tally) = state.innermost(key)
+                    && tally
+                        .scan_revision
+                        .is_some_and(|scanned| scanned < revision)
+                {
+                    tally.later_history.add(revision, bytes);
+                }
+            }
+        }
+    }
+
+    /// Forgets compacted history. If the store's history is to be scanned now, returns up to which revision.
+    pub fn begin_history_scan(&self, room: Room) -> Option<i64> {
+        let mut until = None;
+        for tally in self.state.lock().tallies.values_mut() {
+            tally.compact_history(room.compacted);
+            tally.is_in_history_scan = room.is_scarce()
+                && tally.scan_revision.is_some()
+                && tally.earlier_history.is_none();
+            if tally.is_in_history_scan {
+                tally.earlier_history = Some(History::default());
+                until = until.max(tally.scan_revision);
+            }
+        }
+        until
+    }
+
+    /// Whether that scan needs this change.
+    pub fn is_in_history_scan(&self, revision: i64, key: &[u8]) -> bool {
+        self.state.lock().scanned_history(revision, key).is_some()
+    }
+
+    /// Adds a change that it has found.
+    pub fn record_scanned_history(&self, revision: i64, key: &[u8], bytes: u64) {
+        if let Some(history) = self.state.lock().scanned_history(revision, key) {
+            history.add(revision, bytes);
+        }
+    }
+
     /// Discards all counts, so that the prefixes are scanned again. Call it after a snapshot has replaced the keys.
     pub fn reset(&self) {
         for tally in self.state.lock().tallies.values_mut() {
             *tally = Tally {
                 // Running writes still hold their reservations, and release them later.
                 reserved: tally.reserved,
+                writing: tally.writing,
                 ..Tally::default()
             };
         }
@@ -198,6 +289,32 @@ impl StorageUsage {
             storage_usage: Arc::clone(self),
             prefix: Arc::clone(&limit.prefix),
             bytes,
+            is_history: false,
+        })
+    }
+
+    /// Like [`StorageUsage::reserve`], for the bytes that a write takes of the store's quota.
+    pub(crate) fn reserve_room(
+        self: &Arc<Self>,
+        prefix: TrackedPrefix,
+        bytes: u64,
+        room: Room,
+    ) -> Result<StorageReservation, Reason> {
+        let mut state = self.state.lock();
+        let tally = state.tallies.entry(Arc::clone(&prefix)).or_default();
+        let history = tally.compact_history(room.compacted);
+        if !room.admits(history + tally.writing, tally.writing + bytes) {
+            return Err(Reason::History {
+                prefix: String::from_utf8_lossy(&prefix).into_owned(),
+                bytes: history,
+            });
+        }
+        tally.writing += bytes;
+        Ok(StorageReservation {
+            storage_usage: Arc::clone(self),
+            prefix,
+            bytes,
+            is_history: true,
         })
     }
 }
@@ -207,6 +324,7 @@ pub(crate) struct StorageReservation {
     storage_usage: Arc<StorageUsage>,
     prefix: TrackedPrefix,
     bytes: u64,
+    is_history: bool,
 }
 
 impl Drop for StorageReservation {
@@ -218,7 +336,7 @@ impl Drop for StorageReservation {
             .tallies
             .get_mut(&self.prefix)
         {
-            tally.reserved -= self.bytes;
+            *tally.reserved_mut(self.is_history) -= self.bytes;
         }
     }
 }
