@@ -197,4 +197,6 @@ pub struct Undone {
     pub conflicts: u64,
     /// Keys that were not written, because they had a lease or have one.
     pub skipped_leased: u64,
+    /// Keys that earlier runs of the same plan have written. The other fields leave them out.
+    pub written_before: u64,
 }

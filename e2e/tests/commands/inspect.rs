@@ -585,6 +585,8 @@ fn deletion_of_all_keys_is_planned_once_and_reverted_exactly() {
     twin.store.put(&["/a", "b", "marker"], b"v", 0);
     twin.run("del --prefix ").assert(0, &[]);
     twin.run(&resume).assert(1, &["another cluster"]);
+    twin.run(&format!("{resume} --by-value"))
+        .assert(1, &["another cluster"]);
     let done = fixture
         .run(&resume)
         .assert(0, &["Wrote 2 keys", "done the same: 1 key"]);
@@ -595,6 +597,69 @@ fn deletion_of_all_keys_is_planned_once_and_reverted_exactly() {
     fixture.run(&format!("{revert} --yes")).assert(0, &[]);
     fixture.run(&resume).assert(1, &["and then reverted"]);
     assert_eq!(fixture.run("get --prefix ").output, "marker\nv\nnew\nv\n");
+}
+
+#[test]
+fn repeated_undo_with_a_plan_file_makes_no_second_plan() {
+    let fixture = Fixture::start(Kind::Cairn, &[]);
+    let folder = tempfile::tempdir().unwrap();
+    let revision = fixture.fill("/a/", 2, b"v");
+    let undo = |file: &str| {
+        format!(
+            "undo --prefix /a/ --to {revision} --yes --plan-file {}",
+            folder.path().join(file).display()
+        )
+    };
+    fixture
+        .run(&undo("empty"))
+        .assert(0, &["no change to undo"]);
+    fixture.run("del --prefix /a/").assert(0, &[]);
+    fixture
+        .run(&undo("missing/plan"))
+        .assert(1, &["nothing was written", "could not save"]);
+    fixture.run(&undo("plan")).assert(0, &["Wrote 2 keys"]);
+
+    fixture.store.put(&["/a/later"], b"v", 0);
+    for file in ["empty", "plan"] {
+        fixture.run(&undo(file)).assert(0, &["Nothing to write"]);
+    }
+    let revert = format!(
+        "undo --yes --revert {}",
+        folder.path().join("plan").display()
+    );
+    fixture.run(&revert).assert(0, &["Wrote 2 keys"]);
+    assert_eq!(fixture.run("get --prefix /a/").output, "/a/later\nv\n");
+}
+
+#[test]
+fn writes_by_value_belong_to_their_plan() {
+    let fixture = Fixture::start(Kind::Cairn, &[]);
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("plan");
+    let undo = |flags: &str| fixture.run(&format!("undo --yes {flags} {}", file.display()));
+    let revision = fixture.store.put(&["/a", "/b", "/c"], b"good", 0);
+    fixture.store.put(&["/a", "/b", "/c"], b"bad", 0);
+    let first = format!("--prefix / --to {revision} --plan-file");
+    undo(&format!("--only-missing {first}")).assert(0, &["Nothing to write"]);
+    undo(&first).assert(1, &["made with --only-missing"]);
+    std::fs::remove_file(&file).unwrap();
+
+    undo(&format!("--dry-run {first}")).assert(0, &[]);
+    fixture.store.put(&["/a"], b"bad", 0);
+    undo("--resume").assert(3, &["Wrote 2 keys"]);
+    // The plan has written this one already.
+    fixture.store.put(&["/b"], b"bad", 0);
+    undo("--by-value --resume").assert(0, &["Wrote 1 key"]);
+
+    fixture.store.put(&["/c"], b"other", 0);
+    undo("--by-value --revert").assert(3, &["Wrote 1 key"]);
+    fixture.store.put(&["/a", "/c"], b"good", 0);
+    undo("--by-value --revert").assert(0, &["Wrote 1 key"]);
+    assert_eq!(
+        fixture.run("get --prefix /").output,
+        "/a\ngood\n/b\nbad\n/c\nbad\n"
+    );
+    undo(&first).assert(1, &["and then reverted"]);
 }
 
 #[test]

@@ -205,6 +205,9 @@ pub struct UndoFlags {
     /// All keys of the store, instead of a key or a prefix
     #[arg(long)]
     pub all_keys: bool,
+    /// Save the plan as this file. If it exists, resume that plan, so that a repeated command makes no second one
+    #[arg(long, value_name = "FILE")]
+    pub plan_file: Option<PathBuf>,
     /// Carry out what is left of this saved plan, instead of making one
     #[arg(long, value_name = "FILE")]
     pub resume: Option<PathBuf>,
@@ -520,6 +523,7 @@ impl InspectTask {
                     (false, _) => {}
                 }
                 if flags.resume.is_some() || flags.revert.is_some() {
+                    flags.plan_file = None;
                     return Ok(());
                 }
                 if flags.by_value {

@@ -223,6 +223,7 @@ impl Plan {
             planned_at,
             is_revert: false,
             is_from_other_history: !is_own,
+            only_missing: options.only_missing,
         };
         let mut file = PlanFile::create(&options.folder, header)?;
         let mut leases = Leases::new(&*cluster);
@@ -294,6 +295,16 @@ impl Plan {
     /// What names the plan, and its file.
     pub fn id(&self) -> u64 {
         self.file.header.id
+    }
+
+    /// Whether it was made with [`Options::only_missing`].
+    pub fn only_missing(&self) -> bool {
+        self.file.header.only_missing
+    }
+
+    /// Chooses where a new plan will be saved.
+    pub fn set_path(&mut self, path: PathBuf) {
+        self.file.path = path;
     }
 
     /// Lets the plan outlast this process, and returns its path.

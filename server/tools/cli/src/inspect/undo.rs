@@ -84,7 +84,14 @@ async fn plan_and_apply(command: &Inspect, flags: &UndoFlags) -> anyhow::Result<
     }
 
     let mut summary = plan.summary.clone();
-    let mut saved = None;
+    // Even an empty plan takes its place, or a repeated command would undo later writes.
+    let mut saved = flags
+        .plan_file
+        .as_ref()
+        .map(|_| plan.save())
+        .transpose()
+        .context(NOTHING_WRITTEN)?;
+    let written_before = plan.written;
     if summary.writes() > 0 {
         confirm(&mut plan, flags).await.context(NOTHING_WRITTEN)?;
         let path = saved.insert(plan.save().context(NOTHING_WRITTEN)?);
@@ -94,7 +101,7 @@ async fn plan_and_apply(command: &Inspect, flags: &UndoFlags) -> anyhow::Result<
                 saved_plan_command(command, "resume", path)
             ))?;
         } else {
-            let (progress, written_before) = (Progress::default(), plan.written);
+            let progress = Progress::default();
             let applied = apply(plan, path, &progress).await;
             summary = progress.summary();
             if applied.is_ok() || summary.writes() > 0 {
@@ -126,6 +133,7 @@ async fn plan_and_apply(command: &Inspect, flags: &UndoFlags) -> anyhow::Result<
         deleted: keys(Action::Delete),
         conflicts: keys(Action::Conflict),
         skipped_leased: keys(Action::SkipLeased),
+        written_before,
     };
     if command.json {
         let conflicts = summary.of(Action::Conflict).first.iter();
@@ -241,17 +249,20 @@ async fn find_plan(command: &Inspect, flags: &UndoFlags) -> anyhow::Result<Plan>
     let (path, inverts) = match (&flags.resume, &flags.revert) {
         (Some(path), reverted) if reverted.as_ref() != Some(path) => (path, false),
         (_, Some(path)) => (path, true),
-        _ => return make_plan(command, flags).await,
+        _ => match &flags.plan_file {
+            Some(path) if path.exists() => (path, false),
+            _ => return make_plan(command, flags).await,
+        },
     };
     let cluster = Arc::new(connect(command)?);
-    let opened = if flags.by_value && inverts == flags.revert.is_some() {
-        Plan::transfer(path, cluster.clone(), inverts).await
-    } else if inverts {
+    let opened = if inverts {
         Plan::revert(path, cluster.clone()).await
     } else {
         Plan::resume(path, cluster.clone()).await
     };
-    let plan = match opened {
+    let mut plan = match opened {
+        // Beside --plan-file, --other-history is meant for the source.
+        opened if flags.plan_file.is_some() => opened?,
         Err(error) if error.is::<OtherCluster>() && flags.other_history => {
             Plan::transfer(path, cluster, inverts).await?
         }
@@ -265,6 +276,14 @@ async fn find_plan(command: &Inspect, flags: &UndoFlags) -> anyhow::Result<Plan>
         "give either --resume or --revert"
     );
 
+    if flags.by_value {
+        plan = plan.match_by_value().await?;
+    }
+
+    ensure!(
+        flags.plan_file.is_none() || flags.only_missing || !plan.only_missing(),
+        "the saved plan was made with --only-missing: give that, or another --plan-file"
+    );
     if flags.to.is_some() {
         note!("This is the saved plan. No flag changes its point or its keys.");
     }
@@ -282,7 +301,7 @@ async fn find_plan(command: &Inspect, flags: &UndoFlags) -> anyhow::Result<Plan>
         flags.leases != LeasedKeys::Detach || plan.summary.of(Action::SkipLeased).count == 0,
         "the saved plan skips keys with a lease: leave out --leases, or make a new one"
     );
-    let has_keys = flags.keys.key.is_some() || flags.keys.prefix.is_some();
+    let has_keys = flags.all_keys || flags.keys.key.is_some() || flags.keys.prefix.is_some();
     ensure!(
         !has_keys || to_span(&flags.keys) == plan.span,
         "the saved plan is for {}, and cannot be changed",
@@ -316,7 +335,11 @@ async fn make_plan(command: &Inspect, flags: &UndoFlags) -> anyhow::Result<Plan>
 
     let past = state_at(&open_source(command).await?, &options.span, Some(point)).await?;
     let plan = Plan::new(&past, cluster, &options);
-    with_progress(|| "comparing the keys".to_owned(), plan).await
+    let mut plan = with_progress(|| "comparing the keys".to_owned(), plan).await?;
+    if let Some(path) = &flags.plan_file {
+        plan.set_path(std::path::absolute(path)?);
+    }
+    Ok(plan)
 }
 
 async fn ask(summary: &Summary) -> anyhow::Result<()> {

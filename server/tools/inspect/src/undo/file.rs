@@ -52,6 +52,8 @@ pub(super) struct Header {
     pub is_revert: bool,
     #[prost(bool, tag = "8")]
     pub is_from_other_history: bool,
+    #[prost(bool, tag = "9")]
+    pub only_missing: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -171,6 +173,8 @@ pub(super) struct PlanFile {
     pub path: PathBuf,
     /// Until it is saved, the file has no name, and disappears with the process.
     is_saved: bool,
+    /// The saved version that this one will replace. It stays locked.
+    replaced: Option<File>,
     file: File,
     length: u64,
     first_step: u64,
@@ -190,6 +194,7 @@ impl PlanFile {
             path: plan_path(folder, header.id),
             header,
             is_saved: false,
+            replaced: None,
             file,
             length: MAGIC.len() as u64,
             first_step: 0,
@@ -224,6 +229,7 @@ impl PlanFile {
             header: Header::default(),
             path: fs::canonicalize(path)?,
             is_saved: true,
+            replaced: None,
             length: file.metadata()?.len(),
             file,
             first_step: 0,
@@ -246,11 +252,30 @@ impl PlanFile {
         self.append(END, &[])
     }
 
+    /// Makes this the next version of `old`.
+    pub fn replace(&mut self, old: Self) -> Result<()> {
+        if old.is_wanted()? {
+            self.mark_as_wanted()?;
+        }
+        self.path = old.path;
+        self.replaced = old.is_saved.then_some(old.file);
+        Ok(())
+    }
+
+    fn is_wanted(&self) -> Result<bool> {
+        Ok(self.read(&mut (MAGIC.len() as u64))?.0 == WANTED)
+    }
+
     /// Gives the file its name, durably and only for its owner.
     pub fn save(&mut self) -> Result<()> {
         if !self.is_saved {
             remove_expired(self.folder());
-            self.file = self.copy_to_path().context(WRITE_ERROR)?;
+            self.file = self.copy_to_path().with_context(|| {
+                format!(
+                    "could not save the plan in {}; free some space, or choose another folder",
+                    self.folder().display()
+                )
+            })?;
             self.is_saved = true;
         }
         Ok(())
@@ -271,7 +296,11 @@ impl PlanFile {
         io::copy(&mut self.file, copy.as_file_mut())?;
         copy.as_file().lock()?;
         copy.as_file().sync_all()?;
-        let saved = copy.persist_noclobber(&self.path)?;
+        let saved = if self.replaced.is_some() {
+            copy.persist(&self.path)?
+        } else {
+            copy.persist_noclobber(&self.path)?
+        };
         File::open(self.folder())?.sync_all()?;
         Ok(saved)
     }
@@ -353,6 +382,10 @@ impl PlanFile {
 
 /// An undo that was refused or has stopped stays, because it may have the last copy of its keys.
 fn remove_expired(folder: &Path) {
+    let is_leftover = |path: &Path| {
+        path.file_name()
+            .is_some_and(|name| name.as_encoded_bytes().starts_with(b".tmp"))
+    };
     let is_expired = |path: &Path| -> Result<bool> {
         if path.extension() != Some(EXTENSION.as_ref())
             || path.metadata()?.modified()?.elapsed()? < RETENTION
@@ -360,8 +393,11 @@ fn remove_expired(folder: &Path) {
             return Ok(false);
         }
         let plan = PlanFile::open(path)?;
-        let is_wanted = plan.read(&mut (MAGIC.len() as u64))?.0 == WANTED;
-        Ok(!(is_wanted
+        // A file that its user has named keeps a repeated command from making a second plan.
+        if path != plan_path(folder, plan.header.id) && !is_leftover(path) {
+            return Ok(false);
+        }
+        Ok(!(plan.is_wanted()?
             && plan
                 .entries()
                 .map_while(Result::ok)

@@ -54,6 +54,14 @@ fn invert(Entry { step, outcome, .. }: Entry) -> Option<Step> {
     })
 }
 
+/// Lets a revert delete a key that would have ended with its lease, had there been no undo.
+async fn follow_lease(step: &mut Step, leases: &mut Leases<'_>) -> Result<()> {
+    if !leases.check(step).await?.is_open() {
+        step.wanted = None;
+    }
+    Ok(())
+}
+
 /// Why the values of a plan go into a new one.
 #[derive(Clone, Copy, PartialEq)]
 enum Renewal {
@@ -109,10 +117,7 @@ impl Plan {
                 .filter(|entry| !entry.outcome.is_open())
                 .and_then(invert)
             {
-                // Without the undo, the key would have ended with its lease.
-                if !leases.check(&step).await?.is_open() {
-                    step.wanted = None;
-                }
+                follow_lease(&mut step, &mut leases).await?;
                 let outcome = match cursor.get(&step.key).await?.as_ref() {
                     present if step.is_wanted(present) => Outcome::Skipped(Action::Unneeded),
                     present if step.is_unchanged(present) => Outcome::Pending,
@@ -164,6 +169,40 @@ impl Plan {
         }
     }
 
+    /// Also plans the keys that were written since, but have the expected value. It stays the same plan with the same file,
+    /// so no change is made twice, and a revert finds all.
+    ///
+    /// # Errors
+    /// The file cannot be written, or the cluster fails.
+    pub async fn match_by_value(self) -> Result<Self> {
+        let mut file = PlanFile::create(self.file.folder(), self.file.header.clone())?;
+        let revision = *self.cluster.revisions(&self.span).await?.end();
+        let (mut cursor, mut leases) = (Cursor::new(&self), Leases::new(&*self.cluster));
+        for entry in self.file.entries() {
+            let Entry {
+                mut step,
+                mut outcome,
+                ..
+            } = entry?;
+            let present = cursor.get(&step.key).await?;
+            // A transaction that was sent may still arrive, with its old guards.
+            if matches!(
+                outcome,
+                Outcome::Pending | Outcome::Skipped(Action::Conflict | Action::Refused)
+            ) && step.wanted != step.replaced
+                && present.as_ref().map(Value::from) == step.replaced
+            {
+                step.guard = present.map_or(0, |kv| kv.mod_revision);
+                step.guarded_since = revision;
+                outcome = leases.check(&step).await?;
+            }
+            file.push(&step, outcome)?;
+        }
+        file.finish()?;
+        file.replace(self.file)?;
+        Self::load(file, self.cluster)
+    }
+
     fn open(path: &Path, cluster: Arc<dyn Writable>) -> Result<Self> {
         Self::load(PlanFile::open(path)?, cluster)
     }
@@ -183,11 +222,14 @@ impl Plan {
                 }
                 _ => file.header.planned_at,
             };
-            let step = if renewal == Renewal::Inverse {
+            let mut step = if renewal == Renewal::Inverse {
                 invert(entry)
             } else {
                 Some(entry.step)
             };
+            if let Some(step) = step.as_mut().filter(|_| file.header.is_revert) {
+                follow_lease(step, &mut leases).await?;
+            }
             // A key that the first plan has skipped has no values.
             let Some(step) = step.filter(|step| step.wanted != step.replaced) else {
                 continue;
