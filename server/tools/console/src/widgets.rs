@@ -130,6 +130,7 @@ pub(crate) fn prefix_form(section: Section) -> Markup {
     let path = match section {
         Section::Keys => "/keys",
         Section::Space => "/space",
+        Section::Load => "/load",
         Section::Locks => "/locks",
         _ => return Markup::default(),
     };

@@ -5,11 +5,12 @@ use std::{collections::BTreeMap, time::Duration};
 use anyhow::Result;
 use futures::future::join_all;
 use inspect::{
-    Rate, Span, Traffic,
+    CallError, Rate, Span, Traffic,
     text::{escape, number, rate, size},
 };
 use maud::{Markup, html};
 use proto::cairnpb::Account;
+use tonic::Code;
 
 use crate::{
     App,
@@ -23,8 +24,16 @@ const SAMPLE_TIME: Duration = Duration::from_secs(2);
 const DEPTH: u8 = 2;
 const SHOWN_ROWS: usize = 25;
 
-pub(crate) async fn page(Request { query, .. }: Request) -> Result<Page> {
+pub(crate) async fn page(Request { app, query, .. }: Request) -> Result<Page> {
     let span = Span::Prefix(query.bytes("prefix"));
+    // A user who may not read these keys gets the page that offers its own.
+    if let Err(error) = app.state(&span, None).await
+        && error
+            .downcast_ref()
+            .is_some_and(|CallError(status)| status.code() == Code::PermissionDenied)
+    {
+        return Err(error);
+    }
     let waiting = html! { div.card { (widgets::waiting("Counting calls for two seconds…")) } };
     let page = Page::new(
         "Load",
