@@ -232,7 +232,8 @@ impl Source {
         }
         if self.has_password {
             let file = folder.join("password");
-            fs::write(&file, "root\n").unwrap();
+            // As Notepad saves it.
+            fs::write(&file, "\u{feff}root\r\n").unwrap();
             flags.push(format!("--cairn-follow-password-file={}", file.display()));
         }
 

@@ -420,11 +420,10 @@ async fn we_read_log_of_real_etcd() {
     }
 
     server.stop();
-    let segments_before = segment_count(&dir);
     // etcd purges segments when it starts, and then every 30 s.
     server.restart();
     let began = std::time::Instant::now();
-    while segment_count(&dir) == segments_before {
+    while dir.join("0000000000000000-0000000000000000.wal").exists() {
         assert!(
             began.elapsed() < std::time::Duration::from_secs(60),
             "nothing is purged"

@@ -283,6 +283,13 @@ fn gzip_and_zip_with_one_file_are_read() {
     ] {
         assert_eq!(hash_of(&compressed).unwrap(), hash_of(&content).unwrap());
         assert!(hash_of(&compressed[..compressed.len() - 9]).is_err());
+        let expected = hash_of(&content);
+        for position in 0..compressed.len() {
+            let mut changed = compressed.clone();
+            changed[position] ^= 0xff;
+            let hash = hash_of(&changed);
+            assert!(hash.is_err() || hash == expected, "{position}");
+        }
         compressed[80..90].fill(0x55);
         assert!(hash_of(&compressed).is_err());
     }
