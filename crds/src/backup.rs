@@ -20,6 +20,8 @@ use crate::{
 pub(crate) const OBJECT_NAME_PATTERN: &str = "^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$";
 /// The pattern of a duration such as `1h30m`, which [`crate::duration`] parses.
 pub(crate) const DURATION_PATTERN: &str = "^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$";
+const DAYS_OR_DURATION_PATTERN: &str =
+    "^([1-9][0-9]{0,3}d|([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?)$";
 
 /// Continuous backups, from which the cluster can be restored to any moment.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
@@ -49,8 +51,8 @@ pub struct Backup {
     #[serde(default)]
     pub allow_unencrypted: bool,
     /// Time between two bases, which are copies of the whole database. Each one is verified by a test restore. 24h if unset.
-    #[schemars(regex(pattern = DURATION_PATTERN), length(min = 2, max = 21))]
-    #[x_kube(validation = Rule::new("duration(self) >= duration('1m')").message("baseInterval is at least 1m"))]
+    #[schemars(regex(pattern = DAYS_OR_DURATION_PATTERN), length(min = 2, max = 21))]
+    #[x_kube(validation = Rule::new("self.endsWith('d') || duration(self) >= duration('1m')").message("baseInterval is at least 1m"))]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub base_interval: Option<String>,
     /// Which backups are kept.
@@ -281,9 +283,9 @@ pub struct ScratchVolume {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct Keep {
-    /// For how long every moment can be restored. 336h (14 days) if unset.
-    #[schemars(regex(pattern = DURATION_PATTERN), length(min = 2, max = 21))]
-    #[x_kube(validation = Rule::new("duration(self) >= duration('1m')").message("within is at least 1m"))]
+    /// For how long every moment can be restored. 14d if unset.
+    #[schemars(regex(pattern = DAYS_OR_DURATION_PATTERN), length(min = 2, max = 21))]
+    #[x_kube(validation = Rule::new("self.endsWith('d') || duration(self) >= duration('1m')").message("within is at least 1m"))]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub within: Option<String>,
     /// Also keeps this many of the newest bases.

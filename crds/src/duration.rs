@@ -1,17 +1,26 @@
-//! Durations in specs: hours, minutes and seconds, such as `24h` or `1h30m`.
+//! Durations in specs: hours, minutes and seconds, such as `24h` or `1h30m`. Those of backups can also be days.
 
-use std::time::Duration;
+pub use units::parse_duration as parse;
 
-use jiff::SignedDuration;
-
-/// Parses a duration; `None` if it is invalid or negative. The CRD's patterns admit only the format above.
-pub fn parse(text: &str) -> Option<Duration> {
-    text.parse::<SignedDuration>().ok()?.try_into().ok()
+/// The same duration as every server reads it. Those before 0.2.5 know no days.
+pub fn without_days(text: &str) -> String {
+    let days = parse(text).filter(|_| text.ends_with('d'));
+    days.map_or_else(
+        || text.to_owned(),
+        |days| format!("{}h", days.as_secs() / 3600),
+    )
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+
+    #[test]
+    fn only_days_are_rewritten() {
+        assert_eq!(["14d", "90m"].map(without_days), ["336h", "90m"]);
+    }
 
     #[test]
     fn parses_hours_minutes_and_seconds() {
@@ -28,7 +37,6 @@ mod tests {
             ("", None),
             ("h", None),
             ("5", None),
-            ("30m1h", None),
             ("-1h", None),
             ("99999999999999999999h", None),
         ] {

@@ -9,7 +9,7 @@ use crate::{EtcdBackup, EtcdCluster, EtcdRestore, EtcdRole, EtcdUser};
 /// the installed CRD has a lower one, because the API server would drop fields that the operator relies on.
 pub const SCHEMA_ANNOTATION: &str = "cairn.dev/schema";
 /// The generation of the schema in this crate.
-pub const SCHEMA: u32 = 15;
+pub const SCHEMA: u32 = 16;
 
 /// One CRD file: its name and its content.
 #[derive(Debug)]

@@ -154,19 +154,37 @@ pub struct EtcdRestoreSpec {
 /// Writes the earlier state of a prefix as ordinary transactions. It is not atomic beyond 128 keys.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
-#[x_kube(validation = Rule::new("has(self.to.time) || has(self.to.revision)").message("set to.time or to.revision"))]
+#[x_kube(validation = Rule::new("has(self.resume) || has(self.revert) || has(self.to.time) || has(self.to.revision)").message("set to.time or to.revision"))]
+#[x_kube(validation = Rule::new("!(has(self.resume) && has(self.revert))").message("set either resume or revert"))]
+#[x_kube(validation = Rule::new("!(has(self.resume) || has(self.revert)) || !(has(self.to.time) || has(self.to.revision) || has(self.to.index) || has(self.to.history) || self.onlyMissing || self.leases != 'Skip')").message("a saved plan cannot be changed: beside resume or revert, set only prefix"))]
 pub struct Undo {
     /// The prefix of the keys.
     #[schemars(length(min = 1, max = 4096))]
     pub prefix: String,
     /// The moment to return to: a time or a revision.
+    #[serde(default)]
     pub to: Moment,
+    /// Name of an EtcdRestore whose undo of this prefix has stopped, in place of to. The rest of its plan is carried out.
+    #[schemars(length(max = 253), regex(pattern = OBJECT_NAME_PATTERN))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resume: Option<String>,
+    /// Name of an EtcdRestore with an undo of this prefix, in place of to. Exactly the writes of its plan are reverted.
+    #[schemars(length(max = 253), regex(pattern = OBJECT_NAME_PATTERN))]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revert: Option<String>,
     /// Only recreates deleted keys, and changes no key that exists.
     #[serde(default)]
     pub only_missing: bool,
     /// What happens to keys that had a lease, or have one now.
     #[serde(default)]
     pub leases: UndoLeases,
+}
+
+impl Undo {
+    /// The name of the EtcdRestore whose plan it resumes or reverts.
+    pub fn original(&self) -> Option<&String> {
+        self.resume.as_ref().or(self.revert.as_ref())
+    }
 }
 
 /// What an undo does with keys that had a lease, or have one now.
@@ -200,9 +218,12 @@ pub struct EtcdRestoreStatus {
     /// ID of the history before the restore. Restore that history to undo this restore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous_history: Option<String>,
-    /// After an undo, the revision before it. An undo to that revision reverts this one.
+    /// After an undo, the revision before it. An undo to that revision reverts this one, and all later changes of the prefix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous_revision: Option<i64>,
+    /// The PVC with the plan of an undo. It is deleted with the EtcdRestore that made the plan.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub plan_volume: Option<String>,
 }
 
 /// Phase of a restore.

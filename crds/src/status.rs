@@ -585,6 +585,9 @@ pub struct NextCompaction {
     pub revision: i64,
     /// It is due when the database uses this many bytes. 0 means that it is due.
     pub at_bytes: i64,
+    /// In a nearly full database with storedBytes limits, it happens at this time at the latest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub at_time: Option<Time>,
 }
 
 /// How space was reclaimed in full databases.

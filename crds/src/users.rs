@@ -238,11 +238,47 @@ fn default_password_key() -> String {
 /// A client certificate.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
+#[x_kube(validation = Rule::new("!has(self.extraKeys) || has(self.secretName)").message("extraKeys needs secretName"))]
 pub struct CertificateLogin {
     /// The operator creates a Secret with this name, with ca.crt, tls.crt and tls.key, and renews the certificate. If unset, you provide the certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 253), regex(pattern = OBJECT_NAME_PATTERN))]
     pub secret_name: Option<String>,
+    /// Further keys of that Secret with the same contents, for applications that read other names.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub extra_keys: Option<ExtraKeys>,
+}
+
+/// The usual keys of a Secret with a client certificate.
+pub const CERTIFICATE_KEYS: [&str; 3] = ["ca.crt", "tls.crt", "tls.key"];
+const EXTRA_KEY_PATTERN: &str = "^[A-Za-z0-9][-._A-Za-z0-9]*$";
+
+/// Further keys of a Secret with a client certificate.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+#[x_kube(validation = Rule::new("!(self.ca in [self.cert, self.key, 'tls.crt', 'tls.key'] || self.cert in [self.key, 'ca.crt', 'tls.key'] || self.key in ['ca.crt', 'tls.crt'])").message("a key of the Secret cannot have two contents: choose three different names"))]
+pub struct ExtraKeys {
+    /// The key for a copy of ca.crt.
+    #[schemars(length(max = 253), regex(pattern = EXTRA_KEY_PATTERN))]
+    pub ca: String,
+    /// The key for a copy of tls.crt.
+    #[schemars(length(max = 253), regex(pattern = EXTRA_KEY_PATTERN))]
+    pub cert: String,
+    /// The key for a copy of tls.key.
+    #[schemars(length(max = 253), regex(pattern = EXTRA_KEY_PATTERN))]
+    pub key: String,
+}
+
+impl EtcdUserSpec {
+    /// Each extra key of the certificate's Secret, with the usual key that it copies.
+    pub fn extra_keys(&self) -> impl Iterator<Item = (String, &'static str)> {
+        let keys = self
+            .certificate
+            .iter()
+            .filter_map(|login| login.extra_keys.clone());
+        keys.flat_map(|keys| [keys.ca, keys.cert, keys.key])
+            .zip(CERTIFICATE_KEYS)
+            .filter(|(extra, usual)| extra != usual)
+    }
 }
 
 /// A ServiceAccount of this Kubernetes.

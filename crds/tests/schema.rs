@@ -426,6 +426,10 @@ fn mistakes_in_backups_are_refused() {
             json!({ "volume": { "claimName": "a" }, "keep": { "within": "0s" } }),
             "at least 1m",
         ),
+        (
+            json!({ "volume": { "claimName": "a" }, "keep": { "within": "14d" } }),
+            ACCEPTED,
+        ),
         (json!({ "s3": { "bucket": "b" } }), "credentialsSecretRef"),
         (bucket("s3://b/c", "http://a"), "only the name"),
         (bucket("b", "minio:9000"), "is a URL"),
@@ -444,6 +448,31 @@ fn mistakes_in_backups_are_refused() {
         (json!({ "revision": 1, "index": 1 }), "only one"),
     ] {
         let spec = serde_json::from_value(json!({ "cluster": "db", "to": to })).unwrap();
+        assert_cel_verdict(&crds::EtcdRestore::new("undo", spec), expected_error);
+    }
+}
+
+#[test]
+fn undo_has_a_moment_or_a_saved_plan() {
+    for (mut undo, expected_error) in [
+        (json!({ "to": { "revision": 1 } }), ACCEPTED),
+        (json!({ "revert": "a" }), ACCEPTED),
+        (json!({}), "set to.time"),
+        (
+            json!({ "revert": "a", "resume": "a" }),
+            "either resume or revert",
+        ),
+        (
+            json!({ "revert": "a", "to": { "revision": 1 } }),
+            "set only prefix",
+        ),
+        (
+            json!({ "resume": "a", "onlyMissing": true }),
+            "set only prefix",
+        ),
+    ] {
+        undo["prefix"] = json!("a/");
+        let spec = serde_json::from_value(json!({ "cluster": "db", "undo": undo })).unwrap();
         assert_cel_verdict(&crds::EtcdRestore::new("undo", spec), expected_error);
     }
 }

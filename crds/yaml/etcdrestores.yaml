@@ -3,7 +3,7 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
-    cairn.dev/schema: "15"
+    cairn.dev/schema: "16"
   name: etcdrestores.cairn.dev
 spec:
   group: cairn.dev
@@ -140,7 +140,24 @@ spec:
                     maxLength: 4096
                     minLength: 1
                     type: string
+                  resume:
+                    description: >-
+                      Name of an EtcdRestore whose undo of this prefix has stopped, in place of to.
+                      The rest of its plan is carried out.
+                    maxLength: 253
+                    nullable: true
+                    pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                    type: string
+                  revert:
+                    description: >-
+                      Name of an EtcdRestore with an undo of this prefix, in place of to. Exactly the
+                      writes of its plan are reverted.
+                    maxLength: 253
+                    nullable: true
+                    pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                    type: string
                   to:
+                    default: {}
                     description: "The moment to return to: a time or a revision."
                     properties:
                       history:
@@ -180,11 +197,16 @@ spec:
                       rule: "(has(self.time) ? 1 : 0) + (has(self.revision) ? 1 : 0) + (has(self.index) ? 1 : 0) <= 1"
                 required:
                 - prefix
-                - to
                 type: object
                 x-kubernetes-validations:
                 - message: set to.time or to.revision
-                  rule: has(self.to.time) || has(self.to.revision)
+                  rule: >-
+                    has(self.resume) || has(self.revert) || has(self.to.time) ||
+                    has(self.to.revision)
+                - message: set either resume or revert
+                  rule: "!(has(self.resume) && has(self.revert))"
+                - message: "a saved plan cannot be changed: beside resume or revert, set only prefix"
+                  rule: "!(has(self.resume) || has(self.revert)) || !(has(self.to.time) || has(self.to.revision) || has(self.to.index) || has(self.to.history) || self.onlyMissing || self.leases != 'Skip')"
             required:
             - cluster
             type: object
@@ -220,6 +242,12 @@ spec:
                 - Completed
                 - Failed
                 type: string
+              planVolume:
+                description: >-
+                  The PVC with the plan of an undo. It is deleted with the EtcdRestore that made
+                  the plan.
+                nullable: true
+                type: string
               previousHistory:
                 description: ID of the history before the restore. Restore that history to undo this restore.
                 nullable: true
@@ -227,7 +255,7 @@ spec:
               previousRevision:
                 description: >-
                   After an undo, the revision before it. An undo to that revision reverts this
-                  one.
+                  one, and all later changes of the prefix.
                 format: int64
                 nullable: true
                 type: integer

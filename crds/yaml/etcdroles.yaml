@@ -3,7 +3,7 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
-    cairn.dev/schema: "15"
+    cairn.dev/schema: "16"
   name: etcdroles.cairn.dev
 spec:
   group: cairn.dev

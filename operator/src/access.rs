@@ -504,11 +504,24 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
             r#use: Use::Client,
         };
         let issued = (self.context.issue_certificate)(request, self.access_state.now)?;
-        let data = secret_data(&BTreeMap::from([
+        let mut data = secret_data(&BTreeMap::from([
             ("ca.crt".to_owned(), signer.trusted.clone()),
             ("tls.crt".to_owned(), issued.certificate),
             ("tls.key".to_owned(), issued.key),
         ]));
+        let users = self.access_state.users.iter();
+        let wanted = users
+            .filter(|other| other.uid() == user.uid())
+            .flat_map(|user| user.spec.extra_keys());
+        // A copy that the spec no longer names may still be in use, so it does not expire.
+        let existing = self
+            .access_state
+            .secrets
+            .get(&secret_name)
+            .map(|secret| secret.copies.clone());
+        for (extra, usual) in existing.into_iter().flatten().chain(wanted) {
+            data.insert(extra, data[usual].clone());
+        }
 
         let executor = self.executor();
         let cluster = self.cluster()?;

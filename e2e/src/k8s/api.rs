@@ -29,6 +29,16 @@ impl ApiServer {
     /// Starts kube-apiserver, and does not wait. Certificates in `folder` from an earlier start are reused.
     /// `etcd_urls` are the client URLs of the members in which it keeps its objects.
     pub fn start(folder: &Path, etcd_urls: &[&str], flags: &[&str]) -> Result<Self> {
+        Self::start_with(folder, etcd_urls, flags, Command::new)
+    }
+
+    /// Like [`ApiServer::start`]. `launch` makes the command for the program, such as one that enters a namespace.
+    pub fn start_with(
+        folder: &Path,
+        etcd_urls: &[&str],
+        flags: &[&str],
+        launch: impl FnOnce(PathBuf) -> Command,
+    ) -> Result<Self> {
         let layout = Layout::new(folder)?;
         if !layout.program(PROGRAM).exists() {
             fs::create_dir_all(layout.path("bin"))?;
@@ -49,7 +59,7 @@ impl ApiServer {
         arguments.push("--endpoint-reconciler-type=none".to_owned());
         arguments.extend(flags.iter().map(|&flag| flag.to_owned()));
 
-        let command = Command::new(layout.program(PROGRAM));
+        let command = launch(layout.program(PROGRAM));
         let log = folder.join("kube-apiserver.log");
         Ok(Self {
             process: Process::spawn(command, &log, &arguments, &[]),

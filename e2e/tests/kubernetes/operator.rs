@@ -16,6 +16,7 @@ mod release;
 mod settings;
 mod standby;
 mod story;
+mod tenants;
 mod typed;
 mod upgrade;
 mod users;

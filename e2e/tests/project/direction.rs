@@ -21,7 +21,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("address", Core, ""),
     ("bolt", Core, ""),
     ("contract", Core, ""),
-    ("crds", Core, ""),
+    ("crds", Core, "units"),
     ("cutover", Core, ""),
     ("failpoint", Core, ""),
     ("proto", Core, ""),

@@ -70,8 +70,10 @@ pub enum Step {
         /// Whether to keep the newest users in the archive instead of those at that point in time.
         keep_users: bool,
     },
-    /// Create the pod with this name, which returns a prefix to an earlier moment.
-    StartUndo(String, Box<Undo>),
+    /// Create the PVC with this name, for the plan of this request.
+    CreatePlanVolume(String, Box<EtcdRestore>),
+    /// Create the pod with this name, which returns a prefix to an earlier moment and keeps its plan on this PVC.
+    StartUndo(String, Box<Undo>, Option<String>),
     /// Delete the pod of a task.
     DeleteTask(String, ObjectVersion),
     /// Create an EtcdBackup with this name, for the given scheduled base backup. `None` requests a new backup.
@@ -110,6 +112,7 @@ impl Step {
             Self::CheckArchive(_) => "CheckArchive",
             Self::StartBackup(_) => "StartBackup",
             Self::StartRestore { .. } => "StartRestore",
+            Self::CreatePlanVolume(..) => "CreatePlanVolume",
             Self::StartUndo(..) => "StartUndo",
             Self::DeleteTask(..) => "DeleteTask",
             Self::CreateRequest(..) => "CreateEtcdBackup",

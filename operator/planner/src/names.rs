@@ -118,6 +118,10 @@ pub const TASK_COMPONENT: &str = "backup-task";
 /// Label of the PVC with an archive: the name of its cluster. The PVC does not have [`CLUSTER`], so a command that
 /// deletes the PVCs of a cluster by that label keeps the backups.
 pub const BACKUP_OF_LABEL: &str = "cairn.dev/backup-of";
+/// Label of the PVC with the plan of an undo: the name of its cluster.
+pub const UNDO_OF_LABEL: &str = "cairn.dev/undo-of";
+/// The name of that volume in a pod.
+pub const PLAN_VOLUME: &str = "plan";
 /// Label of pods that mount an archive: a hash of the PVC's name.
 pub const ARCHIVE_LABEL: &str = "cairn.dev/archive";
 /// Annotation of an EtcdBackup that represents a scheduled base backup: the name of that backup in the archive.

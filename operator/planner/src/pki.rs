@@ -177,9 +177,22 @@ pub struct Authority {
     pub since: Option<Timestamp>,
     /// The last rotation request that was handled.
     pub handled_request: Option<String>,
+    /// Whether the Secret lacks its [`Authority::signing_bundle`].
+    pub lacks_signing_bundle: bool,
 }
 
+/// The key of [`Authority::signing_bundle`] in the Secret of the client CA.
+pub const SIGNING_BUNDLE: &str = "bundle.crt";
+
 impl Authority {
+    /// The trusted CAs with the signing one first. Kamaji signs with the first CA of the bundle that its tenants trust.
+    pub fn signing_bundle(&self) -> Option<String> {
+        let signer = &self.current.as_ref()?.certificate;
+        let mut cas = self.trusted_cas();
+        cas.sort_by_key(|ca| *ca != signer);
+        Some(cas.into_iter().map(Certificate::pem).collect())
+    }
+
     /// All trusted CAs, oldest first. A CA keeps its position when its role changes.
     pub fn trusted_cas(&self) -> Vec<&Certificate> {
         let issuers = self

@@ -114,6 +114,11 @@ pub fn highest_version<'a>(versions: impl Iterator<Item = &'a str>) -> Option<&'
     known.max().map(|(_, version)| version)
 }
 
+/// Whether this server's `undo` saves its plan, and checks the history.
+pub(crate) fn saves_undo_plans(version: &str) -> bool {
+    highest_version(["0.2.5", version].into_iter()) == Some(version)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

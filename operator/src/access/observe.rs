@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use crds::{
     EtcdUser,
+    users::CERTIFICATE_KEYS,
     users::{ROOT, SecretKeyRef},
 };
 use http::Request;
@@ -169,6 +170,15 @@ fn parse_certificate(secret: &Secret) -> ObservedSecret {
     let certificates = Certificate::read(&text(&data, "tls.crt"));
     let certificate = certificates.into_iter().next();
     let owners = secret.owner_references().iter();
+    let others = data
+        .iter()
+        .filter(|(key, value)| !CERTIFICATE_KEYS.contains(&key.as_str()) && !value.0.is_empty());
+    let copies = others.filter_map(|(key, value)| {
+        let usual = CERTIFICATE_KEYS
+            .into_iter()
+            .find(|usual| data.get(*usual) == Some(value))?;
+        Some((key.clone(), usual))
+    });
     ObservedSecret {
         preconditions: ObjectVersion::of(&secret.metadata),
         is_orphan: owners.len() == 0
@@ -180,6 +190,7 @@ fn parse_certificate(secret: &Secret) -> ObservedSecret {
         owners: owners.map(|owner| owner.uid.clone()).collect(),
         certificate: certificate.filter(|certificate| certificate.has_key(&text(&data, "tls.key"))),
         trusted: text(&data, "ca.crt"),
+        copies: copies.collect(),
     }
 }
 

@@ -27,6 +27,10 @@ use super::{
 };
 
 impl<E: Etcd> Executor<'_, E> {
+    #[expect(
+        clippy::too_many_lines,
+        reason = "in one match, the compiler checks that each step has an arm"
+    )]
     pub(super) async fn execute_backup_step(
         &self,
         observed: &Observed,
@@ -86,9 +90,13 @@ impl<E: Etcd> Executor<'_, E> {
                 }
                 self.create(observed, pod).await
             }
-            Step::StartUndo(pod_name, undo) => {
-                self.create(observed, desired.undo_pod(pod_name, &spec, undo)?)
-                    .await
+            Step::CreatePlanVolume(name, request) => {
+                let pvc = desired.plan_volume(name, request)?;
+                self.create(observed, pvc).await
+            }
+            Step::StartUndo(pod_name, undo, volume) => {
+                let pod = desired.undo_pod(pod_name, &spec, undo, volume.as_deref())?;
+                self.create(observed, pod).await
             }
             Step::DeleteTask(pod_name, preconditions) => {
                 self.delete::<Pod>(observed, pod_name, preconditions).await

@@ -18,7 +18,9 @@ use planner::{
         DESIRED_HASH_ANNOTATION, ROTATE_CA, Side,
     },
     observed::Observed,
-    pki::{Authority, Certificate, Issuer, Key, Pair, step::Step, subject_alt_names},
+    pki::{
+        Authority, Certificate, Issuer, Key, Pair, SIGNING_BUNDLE, step::Step, subject_alt_names,
+    },
 };
 use serde_json::{Map, Value, json};
 
@@ -146,6 +148,17 @@ impl<E: Etcd> Executor<'_, E> {
                 };
                 self.patch_ca_secret("remove the previous CA", observed, *side, authority, change)
                     .await
+            }
+            Step::WriteSigningBundle(authority, bundle) => {
+                let data = secret_data(&Files::from([file(SIGNING_BUNDLE, bundle)]));
+                let change = with_preconditions(authority, json!({ "data": data }));
+                self.merge::<Secret>(
+                    "write the signing bundle",
+                    observed,
+                    &names.authority(Side::Client),
+                    change,
+                )
+                .await
             }
             Step::IssueMemberCertificates { member, replaces } => {
                 let files = member_secret_files(self.issue_certificate, observed, *member)?;
@@ -378,6 +391,10 @@ fn files_after_switch(observed: &Observed, side: Side) -> Result<Files, Error> {
         file("tls.key", &next.key.0),
     ]);
     let old_cas = join_pem(authority.old.iter().chain(current));
+    // Its first CA must change together with the key.
+    if side == Side::Client {
+        files.extend([file(SIGNING_BUNDLE, next.certificate.pem() + &old_cas)]);
+    }
     if !old_cas.is_empty() {
         files.extend([file("old.crt", old_cas)]);
     }

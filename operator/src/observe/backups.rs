@@ -1,6 +1,6 @@
 //! Observes a cluster's backups. For a cluster without backups, nothing is read from the API server.
 
-use std::{fmt::Debug, time::Duration};
+use std::{collections::BTreeMap, fmt::Debug, time::Duration};
 
 use contract::backup::Report;
 use crds::{backup::Backup, requests::RestorePhase};
@@ -16,12 +16,12 @@ use planner::{
     desired::{Desired, hash},
     metadata::{ObjectVersion, annotation, is_labelled},
     names::{
-        ARCHIVER_COMPONENT, BACKUP_OF_LABEL, COMPONENT, DESIRED_HASH_ANNOTATION, Names, RESTORE,
-        TASK_COMPONENT, TEMPLATE_HASH,
+        ARCHIVER_COMPONENT, BACKUP_OF_LABEL, COMPONENT, DESIRED_HASH_ANNOTATION, Names,
+        PLAN_VOLUME, RESTORE, TASK_COMPONENT, TEMPLATE_HASH, UNDO_OF_LABEL,
     },
     observed::{
         Observed,
-        backups::{Backups, Progress, StagedMember, Task},
+        backups::{Backups, PlanVolume, Progress, StagedMember, Task},
         member::{Volume, parse_pvc},
         pod::{parse_pod, parse_task_result},
     },
@@ -88,6 +88,7 @@ pub(crate) async fn read_backups(
                 Task {
                     pod: parse_pod(pod),
                     ended: parse_task_result(pod),
+                    plan_volume: find_plan_volume(pod),
                 },
             )
         })
@@ -120,6 +121,14 @@ pub(crate) async fn read_backups(
         listed => listed?,
     };
 
+    if backups
+        .restores
+        .iter()
+        .any(|request| request.is_open() && request.spec.undo.is_some())
+    {
+        backups.plan_volumes = list_plan_volumes(client, names).await?;
+    }
+
     let mut desired_archiver = Deployment::default();
     let mut archive_pvc = None;
     if let Some(backup) = &desired.spec.backup {
@@ -151,6 +160,38 @@ pub(crate) async fn read_backups(
         observed.check_common_metadata(Kind::PersistentVolumeClaim, &archive_pvc.metadata);
     }
     Ok(())
+}
+
+fn find_plan_volume(pod: &Pod) -> Option<String> {
+    let volumes = pod.spec.as_ref()?.volumes.as_ref()?;
+    let volume = volumes.iter().find(|volume| volume.name == PLAN_VOLUME)?;
+    Some(volume.persistent_volume_claim.as_ref()?.claim_name.clone())
+}
+
+async fn list_plan_volumes(
+    client: &Client,
+    names: &Names,
+) -> Result<BTreeMap<String, PlanVolume>, Error> {
+    let api: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &names.namespace);
+    let selector = ListParams::default().labels(&format!("{UNDO_OF_LABEL}={}", names.cluster));
+    let pvcs = read("list the PVCs of undos", api.list(&selector)).await?;
+    let volumes = pvcs.iter().map(|pvc| {
+        let Volume {
+            pending, deleting, ..
+        } = parse_pvc(pvc, &names.uid);
+        let pending_since = pvc
+            .creation_timestamp()
+            .filter(|_| pending)
+            .map(|time| time.0);
+        (
+            pvc.name_any(),
+            PlanVolume {
+                pending_since,
+                deleting,
+            },
+        )
+    });
+    Ok(volumes.collect())
 }
 
 /// Records the archiver's Deployment, and its pod with the desired template.

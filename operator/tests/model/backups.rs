@@ -233,6 +233,88 @@ fn undo_runs_once_and_replaces_no_member() {
     assert!(!object_or_null(&world, "pods", "db-0-0").is_null());
 }
 
+fn plan_volume(world: &World) -> Option<String> {
+    let pvcs = world.store.list_objects("persistentvolumeclaims");
+    pvcs.iter()
+        .map(|pvc| string_of(&pvc["metadata"]["name"]))
+        .find(|name| name.contains("-undo"))
+}
+
+#[test]
+fn plan_of_an_undo_outlasts_its_pod_and_is_reverted() {
+    // The pod has written, and is gone before the operator has read its result.
+    let lose_result = Action::ChangeWorld(|world| {
+        let status =
+            json!({ "phase": "Restoring", "message": "", "planVolume": plan_volume(world) });
+        world.store.set_status("etcdrestores", "undo", status);
+    });
+    let revert = Action::ChangeWorld(|world| {
+        for (name, prefix, original) in [
+            ("back", "a/", "undo"),
+            ("narrower", "a/b/", "undo"),
+            ("twice", "a/", "back"),
+            ("typo", "a/", "udno"),
+        ] {
+            create_backup_or_restore(
+                world,
+                "etcdrestores",
+                name,
+                json!({ "undo": { "prefix": prefix, "revert": original } }),
+            );
+        }
+    });
+    let only_the_first_ran = Expect::Predicate(|world| {
+        let phases = ["back", "narrower", "twice", "typo"]
+            .map(|name| object_or_null(world, "etcdrestores", name)["status"]["phase"].clone());
+        phases == ["Completed", "Failed", "Failed", "Failed"]
+            && (world.archive.undos, world.archive.reverts) == (1, 1)
+    });
+    let steps = vec![
+        REQUEST_UNDO.then_wait_for(RESTORE_COMPLETED),
+        WAIT_UNTIL_SETTLED,
+        lose_result.then_wait_for(RESTORE_COMPLETED),
+        revert.then_wait_for(only_the_first_ran),
+        Action::ChangeWorld(|world| world.store.remove("etcdrestores", "undo"))
+            .then_wait_for(Expect::Predicate(|world| plan_volume(world).is_none())),
+    ];
+    let scenario = scenario_with_backups(backup_spec_with_replicas(1), steps);
+    assert_survives_faults("revert", &scenario, FaultPoints::every_write_after_steps(4));
+}
+
+#[test]
+fn undo_runs_once_without_a_volume_for_its_plan() {
+    let refuse = Action::ChangeWorld(|world| {
+        world.refusal_predicate = Some(|resource, _| resource == "persistentvolumeclaims")
+    });
+    let never_bind = Action::ChangeWorld(|world| {
+        let name = plan_volume(world).unwrap();
+        world.store.set_status(
+            "persistentvolumeclaims",
+            &name,
+            json!({ "phase": "Pending" }),
+        );
+    });
+    for steps in [
+        vec![
+            refuse.then_continue(),
+            REQUEST_UNDO.then_wait_for(RESTORE_COMPLETED),
+        ],
+        vec![
+            REQUEST_UNDO.then_wait_for(Expect::Predicate(|world| plan_volume(world).is_some())),
+            never_bind.then_continue(),
+            Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_wait_for(RESTORE_COMPLETED),
+        ],
+    ] {
+        let world = world_after(&scenario_with_backups(backup_spec_with_replicas(1), steps));
+        let status = restore_status(&world);
+        assert!(
+            string_of(&status["message"]).contains("has no PVC"),
+            "{status}"
+        );
+        assert_eq!(world.archive.undos, 1);
+    }
+}
+
 #[test]
 fn incomplete_undo_is_reported_as_failed() {
     let too_early = Action::ChangeWorld(|world| {

@@ -804,3 +804,33 @@ fn failing_volume_is_remounted_then_replaced() {
     ];
     assert_eq!(member_names_after(&scenario), ["db-0"]);
 }
+
+#[test]
+fn slow_member_is_restarted_and_replaced_only_if_it_stays_slow() {
+    let is_restarted = Expect::Predicate(|world| {
+        let created = |pod| {
+            world
+                .store
+                .pod(pod)
+                .map(|pod| string_of(&pod["metadata"]["creationTimestamp"]))
+        };
+        created("db-1-0") > created("db-2-0")
+    });
+    let recover = Action::ChangeWorld(|world| world.slow_members.clear());
+    for (after_restart, members) in [
+        (recover, ["db-0", "db-1", "db-2"]),
+        (Action::ReconcileTimes(1), ["db-0", "db-2", "db-3"]),
+    ] {
+        let scenario = vec![
+            create_cluster_with_replicas(3),
+            // Only a pod that is older than an hour is restarted.
+            Action::ReconcileTimes(PASSES_IN_50_MINUTES + 3 * PASSES_IN_5_MINUTES)
+                .then_wait_for(Expect::Ready),
+            Action::ChangeWorld(|world| _ = world.slow_members.insert("db-1".into()))
+                .then_wait_for(is_restarted),
+            after_restart.then_continue(),
+            Action::ReconcileTimes(PASSES_BEYOND_TIMEOUTS).then_wait_for(Expect::Ready),
+        ];
+        assert_eq!(member_names_after(&scenario), members);
+    }
+}

@@ -173,6 +173,8 @@ pub struct World {
     pub unpullable_image_prefix: Option<&'static str>,
     /// Volumes with I/O errors, by PVC. `Some` has the UID of the only affected pod; `None` affects every pod.
     pub failing_disks: BTreeMap<String, Option<String>>,
+    /// Members that drain their clients because of a slow disk, by name.
+    pub slow_members: BTreeSet<String>,
     /// Members whose pods do not start, by name.
     pub unstartable_members: BTreeSet<String>,
     /// Members whose volumes cannot be attached for their next pods, by name.

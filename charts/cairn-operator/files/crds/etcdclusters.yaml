@@ -3,7 +3,7 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
-    cairn.dev/schema: "15"
+    cairn.dev/schema: "16"
   name: etcdclusters.cairn.dev
 spec:
   group: cairn.dev
@@ -405,11 +405,11 @@ spec:
                     maxLength: 21
                     minLength: 2
                     nullable: true
-                    pattern: ^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$
+                    pattern: ^([1-9][0-9]{0,3}d|([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?)$
                     type: string
                     x-kubernetes-validations:
                     - message: baseInterval is at least 1m
-                      rule: duration(self) >= duration('1m')
+                      rule: self.endsWith('d') || duration(self) >= duration('1m')
                   beforeDeletion:
                     default: false
                     description: >-
@@ -591,15 +591,15 @@ spec:
                         nullable: true
                         type: integer
                       within:
-                        description: For how long every moment can be restored. 336h (14 days) if unset.
+                        description: For how long every moment can be restored. 14d if unset.
                         maxLength: 21
                         minLength: 2
                         nullable: true
-                        pattern: ^([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?$
+                        pattern: ^([1-9][0-9]{0,3}d|([0-9]{1,6}h)?([0-9]{1,6}m)?([0-9]{1,6}s)?)$
                         type: string
                         x-kubernetes-validations:
                         - message: within is at least 1m
-                          rule: duration(self) >= duration('1m')
+                          rule: self.endsWith('d') || duration(self) >= duration('1m')
                     type: object
                   resources:
                     description: >-
@@ -4686,6 +4686,13 @@ spec:
                     description: It is due when the database uses this many bytes. 0 means that it is due.
                     format: int64
                     type: integer
+                  atTime:
+                    description: >-
+                      In a nearly full database with storedBytes limits, it happens at this time at
+                      the latest.
+                    format: date-time
+                    nullable: true
+                    type: string
                   revision:
                     description: It deletes the history before this revision.
                     format: int64

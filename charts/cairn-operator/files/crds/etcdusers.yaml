@@ -3,7 +3,7 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
-    cairn.dev/schema: "15"
+    cairn.dev/schema: "16"
   name: etcdusers.cairn.dev
 spec:
   group: cairn.dev
@@ -55,6 +55,35 @@ spec:
                 description: The user logs in with a client certificate whose common name is the username.
                 nullable: true
                 properties:
+                  extraKeys:
+                    description: >-
+                      Further keys of that Secret with the same contents, for applications that read
+                      other names.
+                    nullable: true
+                    properties:
+                      ca:
+                        description: The key for a copy of ca.crt.
+                        maxLength: 253
+                        pattern: ^[A-Za-z0-9][-._A-Za-z0-9]*$
+                        type: string
+                      cert:
+                        description: The key for a copy of tls.crt.
+                        maxLength: 253
+                        pattern: ^[A-Za-z0-9][-._A-Za-z0-9]*$
+                        type: string
+                      key:
+                        description: The key for a copy of tls.key.
+                        maxLength: 253
+                        pattern: ^[A-Za-z0-9][-._A-Za-z0-9]*$
+                        type: string
+                    required:
+                    - ca
+                    - cert
+                    - key
+                    type: object
+                    x-kubernetes-validations:
+                    - message: "a key of the Secret cannot have two contents: choose three different names"
+                      rule: "!(self.ca in [self.cert, self.key, 'tls.crt', 'tls.key'] || self.cert in [self.key, 'ca.crt', 'tls.key'] || self.key in ['ca.crt', 'tls.crt'])"
                   secretName:
                     description: >-
                       The operator creates a Secret with this name, with ca.crt, tls.crt and tls.key,
@@ -64,6 +93,9 @@ spec:
                     pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                     type: string
                 type: object
+                x-kubernetes-validations:
+                - message: extraKeys needs secretName
+                  rule: "!has(self.extraKeys) || has(self.secretName)"
               cluster:
                 description: Name of an EtcdCluster in this namespace.
                 maxLength: 253

@@ -152,7 +152,7 @@ impl Fixture {
         let before_deletion = now();
         sleep(Duration::from_secs(1));
 
-        self.run_doc_command("docs/kubernetes/backups.md", "etcdctl del", &[]);
+        self.run_doc_command("docs/kubernetes/backups.md", "cairn del", &[]);
         assert_eq!(orders(), "");
         self.k8s
             .wait_for("the deletion in the archive", TIMEOUT, || {

@@ -232,6 +232,24 @@ impl Fixture {
         let status = self.wait_backup_or_restore("EtcdRestore", "orders");
         assert_eq!(status["phase"], "Completed", "{status}");
         assert_eq!(order(), "paid\n");
+
+        // Neither a resume nor a revert touches a later key.
+        self.etcdctl("db", &["put", "orders/later", "kept"]);
+        let resume = "{cluster: db, undo: {prefix: orders/, resume: orders}}";
+        self.create_resource_expecting(
+            "EtcdRestore",
+            "rest",
+            resume,
+            "Completed",
+            "an earlier pod wrote 1",
+        );
+        self.try_apply(&pages::yaml("docs/kubernetes/backups.md", "revert: orders"))
+            .unwrap();
+        let status = self.wait_backup_or_restore("EtcdRestore", "orders-back");
+        assert_eq!(status["phase"], "Completed", "{status}");
+        assert_eq!(order(), "wrong\n");
+        assert_eq!(self.etcdctl("db", &["del", "orders/later"]), "1\n");
+        self.etcdctl("db", &["put", "orders/17", "paid"]);
         self.assert_not_restarted(&pods_before);
     }
 

@@ -168,7 +168,8 @@ impl Fixture {
     /// A password that is changed in its Secret replaces the old one. Neither appears in objects, events or logs.
     fn rotate_password(&self, etcdctl: &str) {
         let log_in = |password: &str| {
-            let replacements = [("etcdctl", etcdctl), ("$PASSWORD", password)];
+            let cairn = etcdctl.replacen("etcdctl", "cairn", 1);
+            let replacements = [("cairn", &*cairn), ("$PASSWORD", password)];
             self.try_doc_command("docs/kubernetes/users.md", "--user billing", &replacements)
         };
         let password = || String::from_utf8(self.secret_file("billing-password", "password"));
@@ -365,7 +366,7 @@ impl Fixture {
         found.unwrap_or_else(|error| panic!("{error:#}\n{last_user}\n{}", self.operator_log()));
     }
 
-    fn secret_file(&self, secret: &str, file: &str) -> Vec<u8> {
+    pub fn secret_file(&self, secret: &str, file: &str) -> Vec<u8> {
         let secret = self.k8s.get(&["secret", secret, "--namespace", NS]);
         let secret: Secret = serde_json::from_value(secret.unwrap()).unwrap();
         secret.data.unwrap().remove(file).unwrap().0
@@ -388,9 +389,10 @@ impl Fixture {
         command
     }
 
-    /// Runs the page's `etcdctl put` with a new ServiceAccount token for `audience`.
+    /// Runs the page's `cairn put` with a new ServiceAccount token for `audience`.
     fn put_with_token(&self, etcdctl: &str, audience: &str) -> Output {
-        let replacements = [("etcdctl", etcdctl), ("db-client.prod.svc", audience)];
+        let cairn = etcdctl.replacen("etcdctl", "cairn", 1);
+        let replacements = [("cairn", &*cairn), ("db-client.prod.svc", audience)];
         self.try_doc_command("docs/kubernetes/users.md", "create token", &replacements)
     }
 }

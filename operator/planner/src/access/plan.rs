@@ -101,6 +101,8 @@ pub struct ObservedSecret {
     pub certificate: Option<Certificate>,
     /// Its CA bundle.
     pub trusted: String,
+    /// Its other keys that have the contents of a usual one, with the name of that.
+    pub copies: BTreeMap<String, &'static str>,
 }
 
 /// An EtcdUser or an EtcdRole.
@@ -763,7 +765,14 @@ fn plan_certificate(
             && !needs_renewal
             && !certificate.is_not_yet_valid(observed.now)
     });
-    if is_current && !is_restored && secret.is_some_and(|secret| secret.trusted == signer.trusted) {
+    let is_whole = |secret: &ObservedSecret| {
+        secret.trusted == signer.trusted
+            && user
+                .spec
+                .extra_keys()
+                .all(|(extra, usual)| secret.copies.get(&extra) == Some(&usual))
+    };
+    if is_current && !is_restored && secret.is_some_and(is_whole) {
         return Ok(None);
     }
     Ok(Some(Action::Certify {

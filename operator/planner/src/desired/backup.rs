@@ -3,14 +3,16 @@
 use std::collections::BTreeMap;
 
 use crds::{
-    EtcdBackup,
+    EtcdBackup, EtcdRestore,
     backup::{ArchiveVolume, Backup, Moment},
+    duration::without_days,
     requests::{Undo, UndoLeases},
 };
 use k8s_openapi::api::{
     apps::v1::Deployment,
     core::v1::{PersistentVolumeClaim, Pod},
 };
+use kube::Resource;
 use serde_json::{Value, json};
 
 use crate::{
@@ -18,9 +20,10 @@ use crate::{
     bucket::{Bucket, Entries},
     names::{
         ARCHIVE_LABEL, ARCHIVER_COMPONENT, BACKUP_OF_LABEL, BASE_BACKUP_ANNOTATION, CLUSTER_UID,
-        COMPONENT, METRICS_PORT, SERVING_LABEL, Side, TASK_COMPONENT, TEMPLATE_HASH,
+        COMPONENT, METRICS_PORT, PLAN_VOLUME, SERVING_LABEL, Side, TASK_COMPONENT, TEMPLATE_HASH,
+        UNDO_OF_LABEL,
     },
-    versions::highest_version,
+    versions::saves_undo_plans,
 };
 
 use super::{
@@ -30,6 +33,7 @@ use super::{
 
 /// How long backups are kept by default: 14 days.
 const DEFAULT_KEEP: &str = "336h";
+const VELERO_EXCLUSION: &str = "velero.io/exclude-from-backup";
 
 /// A pod under construction.
 #[derive(Default)]
@@ -176,10 +180,13 @@ impl Desired<'_> {
             format!("http://0.0.0.0:{METRICS_PORT}"),
         );
         if let Some(interval) = &backup.base_interval {
-            builder.add_flag("base-interval", interval);
+            builder.add_flag("base-interval", without_days(interval));
         }
         let keep = &backup.keep;
-        builder.add_flag("keep", keep.within.as_deref().unwrap_or(DEFAULT_KEEP));
+        builder.add_flag(
+            "keep",
+            without_days(keep.within.as_deref().unwrap_or(DEFAULT_KEEP)),
+        );
         for (flag, count) in [
             ("last", keep.last),
             ("hourly", keep.hourly),
@@ -291,18 +298,59 @@ impl Desired<'_> {
         self.task_pod(&names.restore_pod(number), builder)
     }
 
+    /// The PVC for the plan of an undo. A plan has two values of each key, which fit where a member's data does.
+    pub fn plan_volume(
+        &self,
+        name: &str,
+        request: &EtcdRestore,
+    ) -> Result<PersistentVolumeClaim, SpecError> {
+        let storage = &self.spec.storage;
+        let pvc = json!({
+            "metadata": {
+                "name": name,
+                "labels": { UNDO_OF_LABEL: self.names.cluster, VELERO_EXCLUSION: "true" },
+                "ownerReferences": [request.owner_ref(&())],
+            },
+            "spec": pvc_spec(&to_json(&storage.size), storage.storage_class_name.as_deref()),
+        });
+        parse_object("the PVC of the plan", pvc)
+    }
+
     /// A pod that writes the earlier state of a prefix from the archive into the cluster, with `cairn undo`.
-    pub fn undo_pod(&self, name: &str, backup: &Backup, undo: &Undo) -> Result<Pod, SpecError> {
+    pub fn undo_pod(
+        &self,
+        name: &str,
+        backup: &Backup,
+        undo: &Undo,
+        plan_volume: Option<&str>,
+    ) -> Result<Pod, SpecError> {
         let is_archive_writer = false;
         let mut builder = self.client_pod("undo --yes", backup, is_archive_writer);
         // Kubernetes would replace $(NAME) in an argument with a variable, which may hold a credential.
         builder.add_flag("prefix", undo.prefix.replace('$', "$$"));
+        if let Some(pvc) = plan_volume {
+            builder.add_mount(
+                PLAN_VOLUME,
+                "/plan",
+                json!({ "persistentVolumeClaim": { "claimName": pvc } }),
+            );
+            let flag = match (&undo.resume, &undo.revert) {
+                (Some(_), _) => "resume",
+                (_, Some(_)) => "revert",
+                _ => "plan-file",
+            };
+            builder.add_flag(flag, "/plan/undo.plan");
+        }
+        if undo.original().is_some() {
+            return self.task_pod(name, builder);
+        }
+
         let revision = undo.to.revision.map(|revision| revision.to_string());
         builder.add_flag("to", undo.to.time.clone().or(revision).unwrap_or_default());
         if let Some(history) = &undo.to.history {
             builder.add_flag("history", history);
             // Older servers accept any history, and do not know the flag.
-            if highest_version(["0.2.5", self.version].into_iter()) == Some(self.version) {
+            if saves_undo_plans(self.version) {
                 builder.add_flag("other-history", true);
             }
         }
@@ -397,10 +445,9 @@ impl Desired<'_> {
     fn bare_pod(&self, name: &str, mut builder: PodBuilder) -> Result<Pod, SpecError> {
         builder.spec["restartPolicy"] = json!("Never");
         // A restored pod would run its task again.
-        builder.labels.insert(
-            "velero.io/exclude-from-backup".to_owned(),
-            "true".to_owned(),
-        );
+        builder
+            .labels
+            .insert(VELERO_EXCLUSION.to_owned(), "true".to_owned());
         let mut pod = self.pod_template(builder, TASK_COMPONENT);
         pod["metadata"]["name"] = json!(name);
         pod["metadata"]["ownerReferences"] = json!([self.owner()]);

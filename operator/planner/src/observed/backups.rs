@@ -31,6 +31,8 @@ pub struct Backups {
     pub policy: Option<Policy>,
     /// The PVC of the archive, if the operator has created it.
     pub volume: Option<Volume>,
+    /// The PVCs with the plans of undos, by name. They are read only while an undo is open.
+    pub plan_volumes: BTreeMap<String, PlanVolume>,
     /// The pods of tasks, by name.
     pub tasks: BTreeMap<String, Task>,
     /// The cluster's EtcdBackups, oldest first.
@@ -65,6 +67,15 @@ impl Backups {
     }
 }
 
+/// The PVC with the plan of an undo.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PlanVolume {
+    /// When it was created, if it is not bound yet.
+    pub pending_since: Option<Timestamp>,
+    /// Whether it is being deleted. No new pod can mount it then.
+    pub deleting: bool,
+}
+
 /// A pod that takes one base backup, runs one restore, or lists the archive.
 #[derive(Clone, Debug, Default)]
 pub struct Task {
@@ -72,6 +83,8 @@ pub struct Task {
     pub pod: ObservedPod,
     /// The termination message of its container, after success or failure.
     pub ended: Option<Result<String, String>>,
+    /// The PVC on which it keeps the plan of an undo.
+    pub plan_volume: Option<String>,
 }
 
 impl Task {

@@ -23,7 +23,7 @@ use crate::{
     },
     pki::{
         Authority, CaBundles, Certificate, ClientSecret, Issuer, Key, MemberCertificates,
-        OperatorSecret, Pair, Pki, Pod, PresentedCertificates, TLS_BY_DEFAULT,
+        OperatorSecret, Pair, Pki, Pod, PresentedCertificates, SIGNING_BUNDLE, TLS_BY_DEFAULT,
     },
 };
 
@@ -201,14 +201,19 @@ fn parse_authority(version: ObjectVersion, metadata: &ObjectMeta, data: &Data) -
         // The key is lost, so this CA cannot sign. It must stay trusted, because its certificates are still in use.
         old.extend(Certificate::read(&text(data, "tls.crt")));
     }
-    Authority {
+    let mut authority = Authority {
         preconditions: version,
         current,
         next: read_issuer("next"),
         old,
         since: parse_since(metadata),
         handled_request: annotation(metadata, ROTATE_CA),
-    }
+        lacks_signing_bundle: false,
+    };
+    authority.lacks_signing_bundle = authority
+        .signing_bundle()
+        .is_some_and(|bundle| bundle != text(data, SIGNING_BUNDLE));
+    authority
 }
 
 fn parse_member_certificates(

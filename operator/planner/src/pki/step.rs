@@ -41,6 +41,8 @@ pub enum Step {
         /// The CA's Secret.
         authority: ObjectVersion,
     },
+    /// Write this signing bundle into the Secret of the client CA.
+    WriteSigningBundle(ObjectVersion, String),
     /// Write the ConfigMap with the CA bundles.
     WriteCaBundles {
         /// The existing ConfigMap.
@@ -118,6 +120,7 @@ impl Step {
             Self::CreateNextCa { .. } => "PrepareAuthority",
             Self::SwitchToNextCa { .. } => "SwitchAuthority",
             Self::RemoveOldCas { .. } => "ForgetAuthority",
+            Self::WriteSigningBundle(..) => "WriteSigningBundle",
             Self::WriteCaBundles { .. } => "PublishTrust",
             Self::IssueMemberCertificates { .. } => "CertifyMember",
             Self::WriteClientSecret { .. } => "EquipClients",

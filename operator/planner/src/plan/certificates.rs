@@ -49,6 +49,7 @@ pub(super) fn due_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
         &[
             create_ca,
             publish_bundle,
+            write_signing_bundle,
             issue_certificates,
             track_reload,
             write_client_secret,
@@ -62,6 +63,19 @@ pub(super) fn due_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
         &[certify_archiver, delete_unused]
     };
     planners.iter().filter_map(|plan_step| plan_step(facts))
+}
+
+fn write_signing_bundle(facts: &Facts<'_>) -> Option<Step> {
+    let authority = facts
+        .observed
+        .pki
+        .client
+        .as_ref()
+        .filter(|authority| authority.lacks_signing_bundle)?;
+    Some(Step::WriteSigningBundle(
+        authority.preconditions.clone(),
+        authority.signing_bundle()?,
+    ))
 }
 
 /// The first of these steps that is not deferred. A deferred change of a CA or the CA bundle blocks all later steps,

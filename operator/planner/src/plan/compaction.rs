@@ -4,12 +4,28 @@
 //! next one is noted. So watchers keep the newest history, and half of the room stays free for the writes between two
 //! reconciliations.
 
+use std::time::Duration;
+
 use crds::{EtcdClusterStatus, cluster::RepairMode, status::NextCompaction};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::{EtcdStep, Facts, Step, Verdict, deferred};
+use crate::time::saturating_add;
 
 /// A database that uses at most this share of its quota is left alone.
 const UNTOUCHED_PERCENT: u64 = 25;
+/// Above this share, members may refuse the prefix with the largest history. The database then grows no more, so time counts.
+const CROWDED_PERCENT: u64 = 70;
+const CROWDED_RETENTION: Duration = Duration::from_secs(120);
+
+fn has_storage_limits(facts: &Facts<'_>) -> bool {
+    facts.observed.spec.client_limits.iter().any(|rules| {
+        let of_clients = rules.clients.iter().map(|rule| &rule.limits);
+        of_clients
+            .chain(rules.prefixes.iter().map(|rule| &rule.limits))
+            .any(|limits| limits.stored_bytes.is_some())
+    })
+}
 
 pub(super) fn compact_early(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
     let observed = facts.observed;
@@ -45,8 +61,22 @@ pub(super) fn compact_early(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -
         .insert(pending.unwrap_or(NextCompaction {
             revision: leader.revision,
             at_bytes,
+            at_time: None,
         }));
-    if used.cast_signed() < next.at_bytes {
+    let is_crowded = has_storage_limits(facts)
+        && used.saturating_mul(100) > quota.saturating_mul(CROWDED_PERCENT);
+    let deadline = Time(saturating_add(observed.now, CROWDED_RETENTION));
+    next.at_time = next
+        .at_time
+        .take()
+        .or(Some(deadline))
+        .filter(|_| is_crowded);
+    if used.cast_signed() < next.at_bytes
+        && next
+            .at_time
+            .as_ref()
+            .is_none_or(|time| observed.now < time.0)
+    {
         // A compaction frees its space later. Each write of the status delays all steps, so small changes do not count.
         if next.at_bytes - at_bytes > (quota / 100).cast_signed() {
             next.at_bytes = at_bytes;

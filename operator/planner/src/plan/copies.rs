@@ -109,9 +109,9 @@ fn listed<'a>(facts: &Facts<'a>) -> Vec<&'a str> {
 /// Only of what is restored, so that a new field with a default changes none.
 fn fingerprint(request: &EtcdRestore) -> String {
     let spec = &request.spec;
-    let undo = spec
-        .undo
-        .as_ref()
-        .map(|undo| json!([undo.prefix, undo.to, undo.only_missing, undo.leases]));
+    let undo = spec.undo.as_ref().map(|undo| match undo.original() {
+        Some(_) => json!([undo.resume, undo.revert]),
+        None => json!([undo.prefix, undo.to, undo.only_missing, undo.leases]),
+    });
     hash(&json!([request.name_any(), spec.to, spec.backup, undo]))
 }

@@ -281,12 +281,19 @@ pub(super) fn find_staleness(facts: &Facts<'_>, request: &EtcdRestore) -> Option
         "the cluster has just adopted its data, which may have been restored already. If not, create this again in a minute"
     } else if facts.cluster_id.is_none() || Some(created) <= observed.backups.created {
         "the cluster did not exist yet: use spec.bootstrap.restore to create a cluster from a backup"
-    } else if saturating_add(created, BEGIN_TIMEOUT) < observed.now {
+    } else if is_overdue(facts, request) {
         "the restore did not begin within an hour: create it again"
     } else {
         return None;
     };
     Some(reason.to_owned())
+}
+
+/// Whether it is too late for a request to begin.
+pub(super) fn is_overdue(facts: &Facts<'_>, request: &EtcdRestore) -> bool {
+    request
+        .creation_timestamp()
+        .is_some_and(|created| saturating_add(created.0, BEGIN_TIMEOUT) < facts.observed.now)
 }
 
 /// Why a cluster cannot be restored in place now.
@@ -417,6 +424,7 @@ impl<'a> Restore<'a> {
         let request = self.request.filter(|request| request.is_open())?;
         let progress = self.progress();
         let status = Some(EtcdRestoreStatus {
+            plan_volume: None,
             phase,
             message: message.to_owned(),
             member: Some(self.facts.observed.names.member(self.staged.member)),

@@ -424,6 +424,12 @@ fn a_user_for_tokens_never_has_a_password() {
     }
 }
 
+fn extra_keys(observed: &mut ObservedAccess) {
+    let keys = json!({ "ca": "a", "cert": "tls.crt", "key": "tls.key" });
+    let login = observed.users[0].spec.certificate.as_mut().unwrap();
+    login.extra_keys = serde_json::from_value(keys).unwrap();
+}
+
 #[test]
 fn user_certificate_follows_ca_name_and_age() {
     let new_ca = || {
@@ -460,6 +466,16 @@ fn user_certificate_follows_ca_name_and_age() {
     for (secret_name, stored, edit, expected) in [
         ("own", valid(), unchanged, "Applied"),
         ("own", None, unchanged, "certify own"),
+        ("own", valid(), extra_keys, "certify own"),
+        (
+            "own",
+            valid().map(|secret| ObservedSecret {
+                copies: [("a".into(), "ca.crt")].into(),
+                ..secret
+            }),
+            extra_keys,
+            "Applied",
+        ),
         ("own", None, make_etcd_unavailable, "certify own"),
         ("own", valid(), renewal_due, "certify own"),
         // The stored certificate is from another CA, is for another name, or has an older CA bundle. The arguments of

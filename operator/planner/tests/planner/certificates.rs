@@ -85,6 +85,7 @@ fn random_authority(random: &mut RandomBytes, side: Side) -> Authority {
     Authority {
         preconditions: ObjectVersion::default(),
         current: random.usually().then(|| cas[CURRENT_CA].clone()),
+        lacks_signing_bundle: false,
         next: random.maybe(|_| cas[NEXT_CA].clone()),
         old: random
             .maybe(|_| cas[OLD_CA].certificate.clone())
@@ -207,6 +208,7 @@ fn random_pki(random: &mut RandomBytes, observed: &Observed) -> Pki {
 pub fn settled_pki(observed: &Observed) -> Pki {
     let authority = |side| {
         Some(Authority {
+            lacks_signing_bundle: false,
             preconditions: ObjectVersion::default(),
             current: Some(TEST_CAS[&side][CURRENT_CA].clone()),
             next: None,

@@ -321,6 +321,7 @@ fn set_archive_check(
             ..ObservedPod::default()
         },
         ended: pod_result.map(|result| result.map(str::to_owned).map_err(str::to_owned)),
+        plan_volume: None,
     };
     observed.backups.tasks.insert(pod, task);
     observed.spec.bootstrap = from_value(json!({ "onExistingBackup": policy })).unwrap();
@@ -1800,5 +1801,31 @@ fn hundred_quotas_of_writes_never_fill_the_quota() {
                 }
             }
         }
+    }
+}
+
+#[test]
+fn crowded_database_with_storage_limits_is_compacted_without_growth() {
+    let limits = json!({ "prefixes": [{ "prefix": "a/", "storedBytes": "1Mi" }] });
+    for (limits, percent, minutes, compacts) in [
+        (&limits, 76, 3, true),
+        (&limits, 76, 1, false),
+        (&limits, 60, 3, false),
+        (&json!({}), 76, 3, false),
+    ] {
+        let mut observed = idle_cluster();
+        observed.spec.client_limits = from_value(limits.clone()).unwrap();
+        let leader = response_mut(&mut observed, LEADER);
+        (leader.revision, leader.db_in_use, leader.db_quota) = (9, GIB * percent / 100, GIB);
+        observed.compacted = Some(false);
+        observed.status = plan(&observed).status;
+
+        observed.now += jiff::SignedDuration::from_mins(minutes);
+        observed.status = plan(&observed).status;
+        assert_eq!(
+            plan(&observed).step == Step::Etcd(EtcdStep::CompactEarly(9)),
+            compacts,
+            "{limits} {percent} {minutes}"
+        );
     }
 }

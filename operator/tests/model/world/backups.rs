@@ -14,7 +14,8 @@ use planner::{
 use serde_json::{Value, json};
 
 use crate::model::world::{
-    Cluster, Disk, NAMESPACE, World, kubelets::flag_value, string_of, version::ClusterVersion,
+    Cluster, Disk, NAMESPACE, World, kubelets::flag_value, pvcs_of, string_of,
+    version::ClusterVersion,
 };
 
 /// A time that no archive covers.
@@ -43,6 +44,9 @@ pub struct Archive {
     pub restores: usize,
     /// How many undos have run.
     pub undos: usize,
+    /// The PVCs that have the plan of one, and how many were reverted.
+    undo_plans: BTreeSet<String>,
+    pub reverts: usize,
     /// The keys that clients change during each undo.
     pub undo_conflicts: u64,
 }
@@ -95,6 +99,15 @@ impl World {
             let command = string_of(&arguments[usize::from(arguments[0] == "backup")]);
             // `result` is the outcome of a command that ends at this tick. It is `None` for a pod that only starts.
             let result = match (pod["status"]["phase"].as_str(), &command[..]) {
+                (None, "undo")
+                    if pvcs_of(&pod).any(|name| {
+                        self.store
+                            .pvc(&name)
+                            .is_none_or(|pvc| pvc["status"]["phase"] == "Pending")
+                    }) =>
+                {
+                    continue;
+                }
                 (None, _) => None,
                 // The archiver keeps running, and takes the first base of an empty archive.
                 (Some("Running"), "run")
@@ -182,7 +195,16 @@ impl World {
         if flag_value(pod, "to").as_deref() == Some(TOO_EARLY) {
             return Err("the archive does not have this moment");
         }
-        self.archive.undos += 1;
+        let plan = pvcs_of(pod).find(|name| name.contains("-undo"));
+        let is_saved = plan
+            .as_ref()
+            .is_some_and(|name| self.archive.undo_plans.contains(name));
+        if flag_value(pod, "to").is_none() && !is_saved {
+            return Err("could not open the plan");
+        }
+        self.archive.reverts += usize::from(flag_value(pod, "revert").is_some());
+        self.archive.undos += usize::from(!is_saved);
+        self.archive.undo_plans.extend(plan);
         Ok(json!(Undone {
             planned_at: 9,
             recreated: 2,

@@ -340,6 +340,10 @@ impl World {
 
             self.recorded_ca_versions.insert(name, version);
             let secret: Secret = Secret::deserialize(secret.as_ref()).unwrap();
+            let [signer, first] = ["tls.crt", "bundle.crt"].map(|file| secret_file(&secret, file));
+            if !first.is_empty() && !first.starts_with(&signer) {
+                self.record_violation("the bundle does not begin with the signing CA".to_owned());
+            }
             for file in ["tls.crt", "next.crt", "old.crt"] {
                 let names = certificate_names(&secret_file(&secret, file)).into_iter();
                 self.ca_history

@@ -38,6 +38,7 @@ impl Hash for World {
             unpullable_image_prefix,
             failing_disks,
             unstartable_members,
+            slow_members,
             unattachable_pvcs,
             refusal_predicate,
             scale_down_lag_ticks,
@@ -66,7 +67,7 @@ impl Hash for World {
 
         store.hash(state);
         // Not all of these types implement `Hash`, so their debug output is hashed.
-        let fields: [&dyn Debug; 29] = [
+        let fields: [&dyn Debug; 30] = [
             tick,
             disks,
             processes,
@@ -83,6 +84,7 @@ impl Hash for World {
             unpullable_image_prefix,
             failing_disks,
             unstartable_members,
+            slow_members,
             unattachable_pvcs,
             refusal_predicate,
             scale_down_lag_ticks,

@@ -313,6 +313,7 @@ impl World {
             self.leader(cluster).is_some()
                 && self.clusters[&cluster].is_voter(member)
                 && !self.sites.is_replaced(cluster)
+                && !self.is_among(&self.slow_members, cluster, member)
         };
         !process.is_partitioned
             && (process.is_standby || process.cluster_and_member_id.is_some_and(serves))

@@ -249,6 +249,7 @@ impl Etcd for ModelEtcd {
                     0
                 };
 
+            let is_slow = world.is_among(&world.slow_members, cluster, member);
             let databases = &world.clusters[&cluster].databases;
             Ok(StatusReport {
                 cluster_id: cluster,
@@ -275,6 +276,11 @@ impl Etcd for ModelEtcd {
                     .alarms
                     .iter()
                     .map(|alarm| format!("memberID:{}  alarm:{:?}", alarm.member, alarm.kind))
+                    .chain(
+                        is_slow.then(|| {
+                            contract::health::status_error("SlowDisk", "it is slow", is_slow)
+                        }),
+                    )
                     .collect(),
             })
         })
@@ -618,7 +624,7 @@ impl World {
     }
 
     /// Whether the name of the member with this ID is in `names`.
-    fn is_among(&self, names: &BTreeSet<String>, cluster: u64, member: u64) -> bool {
+    pub(super) fn is_among(&self, names: &BTreeSet<String>, cluster: u64, member: u64) -> bool {
         self.clusters[&cluster]
             .members
             .iter()
