@@ -135,6 +135,18 @@ fn idempotency_key_repeats_an_answer_and_leaves_the_order() {
 }
 
 #[test]
+fn calls_on_a_compacted_store_leave_no_watcher() {
+    on_etcd_and_cairn(&[], |fixture| {
+        let (mcp, store) = (&fixture.mcp, &fixture.store);
+        store.compact(store.put(&["k"], b"v", 0));
+        mcp.expect_success("add_job", json!({"queue": "q", "payload": "p"}));
+        mcp.expect_success("take_job", json!({"queue": "q", "holder": "w"}));
+        mcp.expect_success("history", json!({}));
+        store.wait_for_watchers(0);
+    });
+}
+
+#[test]
 fn finished_jobs_never_run_again_and_expire() {
     on_etcd_and_cairn(&["--keep-jobs=2"], |fixture| {
         let (mcp, store) = (&fixture.mcp, &fixture.store);

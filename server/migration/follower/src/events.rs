@@ -6,6 +6,7 @@ use cutover::ClusterId;
 use futures::FutureExt;
 use prost::Message;
 use proto::{etcdserverpb::WatchResponse, mvccpb::Event};
+use tokio_util::sync::DropGuard;
 use tonic::Streaming;
 
 use crate::follower::Interruption;
@@ -18,15 +19,23 @@ const MAX_REVISION_BYTES: usize = 1 << 30;
 /// An open watch.
 pub(crate) struct Events {
     responses: Streaming<WatchResponse>,
+    /// Ends the stream of requests, without which the member would keep the watch.
+    _end_on_drop: DropGuard,
     member: Member,
     cluster_id: ClusterId,
     buffer: Buffer,
 }
 
 impl Events {
-    pub fn new(responses: Streaming<WatchResponse>, member: Member, cluster_id: ClusterId) -> Self {
+    pub fn new(
+        responses: Streaming<WatchResponse>,
+        guard: DropGuard,
+        member: Member,
+        cluster_id: ClusterId,
+    ) -> Self {
         Self {
             responses,
+            _end_on_drop: guard,
             member,
             cluster_id,
             buffer: Buffer::default(),

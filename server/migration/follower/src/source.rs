@@ -20,6 +20,7 @@ use proto::etcdserverpb::{
 };
 use state::{Leases, Version, version::SERVER};
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Status, Streaming, metadata::MetadataValue, transport::Channel};
 
 use crate::events::Events;
@@ -450,8 +451,14 @@ impl Voter {
         let request = WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(create)),
         };
+        let ended = CancellationToken::new();
+        let guard = ended.clone().drop_guard();
         let responses = self.send(request, async |channel, request| {
-            let mut request = request.map(|first| stream::iter([first]).chain(stream::pending()));
+            let mut request = request.map(|first| {
+                stream::iter([first])
+                    .chain(stream::pending())
+                    .take_until(ended.clone().cancelled_owned())
+            });
             // A member that loses its leader then ends the stream, and does not just fall silent.
             let metadata = request.metadata_mut();
             metadata.insert("hasleader", MetadataValue::from_static("true"));
@@ -460,6 +467,7 @@ impl Voter {
         });
         Ok(Events::new(
             responses.await?,
+            guard,
             self.member.clone(),
             self.cluster_id(),
         ))

@@ -33,6 +33,7 @@ use proto::{
 };
 use semver::Version;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{
     Code, Request, Response, Status, Streaming, async_trait, metadata::MetadataValue,
     transport::Channel,
@@ -223,16 +224,20 @@ impl Cluster {
         &self,
         create: WatchCreateRequest,
         progress_interval: Option<Duration>,
-    ) -> Result<Streaming<WatchResponse>> {
+    ) -> Result<OpenWatch> {
+        let ended = &CancellationToken::new();
+        let guard = ended.clone().drop_guard();
         let to_stream = move |create| {
             let later = stream::repeat(()).then(move |()| async move {
                 sleep(progress_interval.unwrap_or(Duration::MAX)).await;
                 RequestUnion::ProgressRequest(WatchProgressRequest {})
             });
             let requests = stream::iter([RequestUnion::CreateRequest(create)]).chain(later);
-            requests.map(|request| WatchRequest {
-                request_union: Some(request),
-            })
+            requests
+                .take_until(ended.clone().cancelled_owned())
+                .map(|request| WatchRequest {
+                    request_union: Some(request),
+                })
         };
         self.call(create, move |channel, request| async move {
             let mut client = WatchClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
@@ -246,6 +251,10 @@ impl Cluster {
             }
         })
         .await
+        .map(|responses| OpenWatch {
+            responses,
+            _end_on_drop: guard,
+        })
     }
 
     /// Whether the members answer a progress request only after they have sent all earlier events.
@@ -266,23 +275,13 @@ impl Cluster {
 #[async_trait]
 impl Store for Cluster {
     async fn revisions(&self, span: &Span) -> Result<RangeInclusive<i64>> {
-        let (key, _) = span.bounds();
-        let probe = |revision| {
-            self.range(RangeRequest {
-                key: key.clone(),
-                revision,
-                count_only: true,
-                ..RangeRequest::default()
-            })
-        };
-
         // No call returns the compacted revision, but a watch from before it is cancelled with it.
-        let oldest = match probe(1).await {
+        let oldest = match self.range(probe(span, 1)).await {
             Ok(_) => 1,
             Err(error) if error.is::<Compacted>() => {
                 let from_start = WatchCreateRequest {
                     start_revision: 1,
-                    ..watch_request(&Span::Key(key.clone()))
+                    ..watch_request(&Span::Key(span.bounds().0))
                 };
                 let mut responses = self.watch(from_start, None).await?;
                 match timeout(WATCH_TIMEOUT, responses.message()).await {
@@ -293,8 +292,16 @@ impl Store for Cluster {
             }
             Err(error) => return Err(error),
         };
-        let newest = probe(0).await?.header.unwrap_or_default().revision;
-        Ok(oldest..=newest)
+        Ok(oldest..=self.newest_revision(span).await?)
+    }
+
+    async fn newest_revision(&self, span: &Span) -> Result<i64> {
+        Ok(self
+            .range(probe(span, 0))
+            .await?
+            .header
+            .unwrap_or_default()
+            .revision)
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse> {
@@ -527,7 +534,7 @@ impl Writable for Cluster {
 
 /// A watch that ends at a revision.
 struct PastWatch {
-    responses: Streaming<WatchResponse>,
+    responses: OpenWatch,
     span: Span,
     last_revision: i64,
 }
@@ -558,6 +565,28 @@ impl PastWatch {
         });
         let has_more = complete_revision < watch.last_revision;
         Ok(Some((response.events, has_more.then_some(watch))))
+    }
+}
+
+/// A member keeps a watch until its stream of requests has ended too.
+struct OpenWatch {
+    responses: Streaming<WatchResponse>,
+    _end_on_drop: DropGuard,
+}
+
+impl OpenWatch {
+    async fn message(&mut self) -> Result<Option<WatchResponse>, Status> {
+        self.responses.message().await
+    }
+}
+
+/// The cheapest read that needs only the permission for `span`.
+fn probe(span: &Span, revision: i64) -> RangeRequest {
+    RangeRequest {
+        key: span.bounds().0,
+        revision,
+        count_only: true,
+        ..RangeRequest::default()
     }
 }
 

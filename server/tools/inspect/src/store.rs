@@ -29,6 +29,11 @@ pub trait Store: Send + Sync {
     /// `span`.
     async fn revisions(&self, span: &Span) -> Result<RangeInclusive<i64>>;
 
+    /// The end of [`Store::revisions`], which can be cheaper to find.
+    async fn newest_revision(&self, span: &Span) -> Result<i64> {
+        Ok(*self.revisions(span).await?.end())
+    }
+
     /// Reads a range.
     ///
     /// # Errors
@@ -158,8 +163,11 @@ impl State {
     /// # Errors
     /// The store does not have this revision.
     pub async fn at(store: Arc<dyn Store>, span: &Span, revision: Option<i64>) -> Result<Self> {
+        let Some(revision) = revision else {
+            let revision = store.newest_revision(span).await?;
+            return Ok(Self { store, revision });
+        };
         let (oldest, newest) = store.revisions(span).await?.into_inner();
-        let revision = revision.unwrap_or(newest);
         ensure!(
             revision <= newest,
             "revision {revision} does not exist: the newest is {newest}"

@@ -26,7 +26,7 @@ const SHOWN_ROWS: usize = 25;
 
 pub(crate) async fn page(Request { app, query, .. }: Request) -> Result<Page> {
     let span = Span::Prefix(query.bytes("prefix"));
-    // A user who may not read these keys gets the page that offers its own.
+    // A user that may not read these keys gets the page that offers its own.
     if let Err(error) = app.state(&span, None).await
         && error
             .downcast_ref()

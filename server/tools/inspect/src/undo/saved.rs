@@ -176,7 +176,7 @@ impl Plan {
     /// The file cannot be written, or the cluster fails.
     pub async fn match_by_value(self) -> Result<Self> {
         let mut file = PlanFile::create(self.file.folder(), self.file.header.clone())?;
-        let revision = *self.cluster.revisions(&self.span).await?.end();
+        let revision = self.cluster.newest_revision(&self.span).await?;
         let (mut cursor, mut leases) = (Cursor::new(&self), Leases::new(&*self.cluster));
         for entry in self.file.entries() {
             let Entry {
