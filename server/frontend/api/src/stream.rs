@@ -47,9 +47,14 @@ impl<B: Backend> RaftLeaderMonitor<B> {
             return std::future::pending().await;
         };
         let grace = backend.limits().leaderless_grace;
+        let mut pause = POLL_INTERVAL;
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(pause).await;
             let leaderless_for = backend.member_state().leaderless_for;
+            // The grace cannot end sooner. Thousands of idle streams would otherwise keep a core busy.
+            pause = grace
+                .saturating_sub(leaderless_for.unwrap_or_default())
+                .max(POLL_INTERVAL);
             if leaderless_for.is_some_and(|time| time > grace) {
                 return status::from_error(Error::NoLeader);
             }
