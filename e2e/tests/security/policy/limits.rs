@@ -30,6 +30,7 @@ use tonic::{Code, Status, Streaming, transport::Channel};
 use tonic_types::StatusExt;
 
 use super::{AS_ANN, AS_BOB, AS_ROOT, LOW_BCRYPT_COST_FLAG, add_users, etcdctl, port, post, run};
+use crate::durability::snapshots::wait_until;
 
 const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
 const LIMITS_LOADED_MESSAGE: &str = "loaded the limits";
@@ -772,11 +773,14 @@ async fn history_counts_for_its_user_before_that_calls_the_member() {
 
     server.stop();
     server.restart();
-    for _ in 0..4 {
-        tokio::time::sleep(Duration::from_millis(500)).await;
-        assert_eq!(put(AS_BOB, "bob/k", 5000), "");
-    }
-    assert!(put(AS_ANN, "ann/k", 1).contains("the history under"));
+    // Give the member time to count, rightly or wrongly.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    wait_until("the other user's put", || {
+        put(AS_BOB, "bob/k", 20_000).is_empty()
+    });
+    wait_until("the refusal", || {
+        put(AS_ANN, "ann/k", 1).contains("the history under")
+    });
     assert!(put(AS_ANN, "bob/k", 120_000).contains("permission denied"));
     assert_eq!(
         assert_success(run(&etcdctl, &format!("{AS_ROOT} alarm list"))),

@@ -126,7 +126,7 @@ impl Limiter {
     }
 
     /// Counts the prefixes of these users before their first call. They may write through other members, and that history
-    /// would count for nobody, or for a prefix around all users.
+    /// would be missed, or count for a prefix around all users.
     pub fn track_users<'a>(&self, names: impl Iterator<Item = &'a str>) {
         let rules = self.accounts.read().rules.clone();
         let prefixes = names.take(MAX_ACCOUNTS).filter_map(|name| {

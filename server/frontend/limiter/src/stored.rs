@@ -49,7 +49,9 @@ struct Tally {
     bytes: i64,
     /// The bytes that running writes may still add.
     reserved: u64,
-    /// The history up to `scan_revision`, once its scan has begun.
+    /// The last revision of the earlier history.
+    history_split: Option<i64>,
+    /// `None` until its scan has begun.
     earlier_history: Option<History>,
     is_in_history_scan: bool,
     later_history: History,
@@ -83,9 +85,20 @@ impl State {
         self.tallies.get_mut(&key[..*length])
     }
 
+    /// Begins the history of a new prefix. Those around it begin again, because they may have counted its keys.
+    fn restart_histories(&mut self, prefix: &[u8], revision: i64) {
+        for length in self.prefix_lengths.range(..=prefix.len()) {
+            if let Some(tally) = self.tallies.get_mut(&prefix[..*length]) {
+                tally.history_split = Some(revision);
+                tally.earlier_history = None;
+                tally.later_history = History::default();
+            }
+        }
+    }
+
     fn scanned_history(&mut self, revision: i64, key: &[u8]) -> Option<&mut History> {
         let tally = self.innermost(key)?;
-        let is_wanted = tally.is_in_history_scan && revision <= tally.scan_revision?;
+        let is_wanted = tally.is_in_history_scan && revision <= tally.history_split?;
         tally.earlier_history.as_mut().filter(|_| is_wanted)
     }
 }
@@ -144,6 +157,7 @@ impl StorageUsage {
                     let (loaded, revision) = load();
                     tally.scan_revision = Some(revision);
                     let prefix = Arc::clone(prefix);
+                    state.restart_histories(&prefix, revision);
                     return (PendingScan { prefix, revision }, loaded);
                 }
             }
@@ -198,9 +212,7 @@ impl StorageUsage {
             let mut state = self.state.lock();
             for (revision, key, bytes) in changes.by_ref().take(CHANGES_PER_LOCK) {
                 if let Some(tally) = state.innermost(key)
-                    && tally
-                        .scan_revision
-                        .is_some_and(|scanned| scanned < revision)
+                    && tally.history_split.is_some_and(|split| split < revision)
                 {
                     tally.later_history.add(revision, bytes);
                 }
@@ -214,11 +226,11 @@ impl StorageUsage {
         for tally in self.state.lock().tallies.values_mut() {
             tally.compact_history(room.compacted);
             tally.is_in_history_scan = room.is_scarce()
-                && tally.scan_revision.is_some()
+                && tally.history_split.is_some()
                 && tally.earlier_history.is_none();
             if tally.is_in_history_scan {
                 tally.earlier_history = Some(History::default());
-                until = until.max(tally.scan_revision);
+                until = until.max(tally.history_split);
             }
         }
         until
