@@ -233,6 +233,12 @@ fn undo_runs_once_and_replaces_no_member() {
     assert!(!object_or_null(&world, "pods", "db-0-0").is_null());
 }
 
+fn spec_with_saved_plans() -> Box<EtcdClusterSpec> {
+    let mut spec = backup_spec_with_replicas(1);
+    spec.version = Some("0.2.5".into());
+    spec
+}
+
 fn plan_volume(world: &World) -> Option<String> {
     let pvcs = world.store.list_objects("persistentvolumeclaims");
     pvcs.iter()
@@ -277,7 +283,7 @@ fn plan_of_an_undo_outlasts_its_pod_and_is_reverted() {
         Action::ChangeWorld(|world| world.store.remove("etcdrestores", "undo"))
             .then_wait_for(Expect::Predicate(|world| plan_volume(world).is_none())),
     ];
-    let scenario = scenario_with_backups(backup_spec_with_replicas(1), steps);
+    let scenario = scenario_with_backups(spec_with_saved_plans(), steps);
     assert_survives_faults("revert", &scenario, FaultPoints::every_write_after_steps(4));
 }
 
@@ -305,7 +311,7 @@ fn undo_runs_once_without_a_volume_for_its_plan() {
             Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_wait_for(RESTORE_COMPLETED),
         ],
     ] {
-        let world = world_after(&scenario_with_backups(backup_spec_with_replicas(1), steps));
+        let world = world_after(&scenario_with_backups(spec_with_saved_plans(), steps));
         let status = restore_status(&world);
         assert!(
             string_of(&status["message"]).contains("has no PVC"),

@@ -251,8 +251,14 @@ impl<'a> Facts<'a> {
     /// requires a connected quorum of the enlarged cluster, unless there is only one voter.
     pub fn can_add_member(&self) -> bool {
         let voters = self.voters.len();
-        !self.has_corrupt_alarm()
-            && (voters == 1 || self.healthy_voter_count() >= quorum(voters + 1))
+        // A member with a slow disk still votes. To remove it before its successor joins would cost fault tolerance.
+        let is_only_slow = |number: &i64| {
+            self.status_of(*number).is_some()
+                && super::unhealthy::drain_reason(self, *number) == Some("SlowDisk")
+        };
+        let connected =
+            self.healthy_voter_count() + self.voter_numbers().filter(is_only_slow).count();
+        !self.has_corrupt_alarm() && (voters == 1 || connected >= quorum(voters + 1))
     }
 
     /// Whether a member may join to reach `spec.replicas`. With an even number of voters it may also join while one is
