@@ -283,6 +283,7 @@ fn restricted_user_sees_its_locks_and_each_claim_once() {
     for (user, sees_others) in [("--user=root:pw", true), ("--user=ann:pw", false)] {
         let tab = Tab::open(server.url(), &[user]);
         assert_has(&tab.get("/keys?prefix=/"), "/keys?prefix=/app/");
+        assert_eq!(tab.get("/load").contains("What your roles"), !sees_others);
         let page = tab.get("/live/locks");
         assert_eq!(
             ["/app/lock", "/app/claims/c", "owners", "/other/"].map(|text| page.contains(text)),
