@@ -417,6 +417,15 @@ impl Monitor {
                 report.is_well
                     && report.round_trip.saturating_mul(SLOWER_FACTOR) <= self.vitals.round_trip
             }
+            // If the peer's answers are late too, the leader is slow, and this member's answer may be on its way.
+            Some(Answer::Report(report))
+                if reason == Reason::NoLeader && self.episode.is_none() =>
+            {
+                report.is_well
+                    && (report.round_trip <= vitals::LATE_TICKS * self.tick
+                        || self.vitals.unconfirmed_for(now)
+                            >= BLOCKED_AFTER * self.election_timeout)
+            }
             Some(Answer::Report(report)) => {
                 report.is_well && (reason.is_network() || is_faster(report.delay))
             }

@@ -17,6 +17,7 @@ const REGRESSION_SEEDS: &[(&str, u64)] = &[
     ("etcd #14685", 6),
     ("etcd #18055", 9),
     ("votes that leave before they are durable", 13),
+    ("a follower that drains for its slow leader", 1_039_249_878),
 ];
 
 /// Runs one world with the default settings, and first prints the command that repeats it.

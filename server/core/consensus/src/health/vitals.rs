@@ -10,7 +10,7 @@ use super::{BEHIND_AFTER, HUNG_AFTER, MIN_LATE_ROUND_TRIPS, SLOW_DISK_AFTER, SLO
 use crate::{Driver, ReadReady};
 
 /// A round trip, or the time between two ticks, is late beyond this many ticks.
-const LATE_TICKS: u32 = 2;
+pub(super) const LATE_TICKS: u32 = 2;
 /// What is left of a lag one tick later.
 const LAG_FADE: f64 = 0.8;
 /// Maximum number of unanswered ReadIndex requests that are remembered.
