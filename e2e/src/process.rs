@@ -78,6 +78,23 @@ pub fn signal(pid: u32, name: &str) {
     assert!(sent.unwrap().success());
 }
 
+/// Cairn queues its lines, so on a busy machine an answer can overtake them. Their thread sleeps once all are written.
+pub(crate) fn read_log(child: &Child, log: &Path) -> String {
+    const MAX_POLLS: usize = 100;
+    let is_writing = |thread: fs::DirEntry| {
+        let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
+        stat.contains("(log-output) R") || stat.contains("(log-output) D")
+    };
+    for _ in 0..MAX_POLLS {
+        let threads = fs::read_dir(format!("/proc/{}/task", child.id()));
+        if !threads.is_ok_and(|threads| threads.flatten().any(is_writing)) {
+            break;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    fs::read_to_string(log).unwrap()
+}
+
 /// A running program, usually `cairn`. Dropping it kills the process.
 pub struct Process {
     child: Child,
@@ -121,7 +138,7 @@ impl Process {
 
     /// The output of the process so far.
     pub fn log(&self) -> String {
-        fs::read_to_string(&self.log).unwrap()
+        read_log(&self.child, &self.log)
     }
 
     /// The peak resident memory of the process in MiB, or `None` after it has exited.

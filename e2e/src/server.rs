@@ -355,7 +355,7 @@ impl Server {
 
     /// The server's output since its last start.
     pub fn log(&self) -> String {
-        fs::read_to_string(&self.log).unwrap()
+        crate::process::read_log(&self.child, &self.log)
     }
 
     /// Kills the server with SIGKILL.
