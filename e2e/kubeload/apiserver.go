@@ -48,9 +48,9 @@ type objectMeta struct {
 	Continue        string
 }
 
-// connectToAPIServer waits until the API server is ready.
-func connectToAPIServer(url, pki string) (*apiServer, error) {
-	admin, err := tls.LoadX509KeyPair(filepath.Join(pki, "admin.crt"), filepath.Join(pki, "admin.key"))
+// loadTLS reads ca.crt, and the certificate and key of this name.
+func loadTLS(pki, name string) (*tls.Config, error) {
+	pair, err := tls.LoadX509KeyPair(filepath.Join(pki, name+".crt"), filepath.Join(pki, name+".key"))
 	if err != nil {
 		return nil, err
 	}
@@ -58,8 +58,17 @@ func connectToAPIServer(url, pki string) (*apiServer, error) {
 	if err != nil {
 		return nil, err
 	}
-	config := &tls.Config{Certificates: []tls.Certificate{admin}, RootCAs: x509.NewCertPool()}
+	config := &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: x509.NewCertPool()}
 	config.RootCAs.AppendCertsFromPEM(authority)
+	return config, nil
+}
+
+// connectToAPIServer waits until the API server is ready.
+func connectToAPIServer(url, pki string) (*apiServer, error) {
+	config, err := loadTLS(pki, "admin")
+	if err != nil {
+		return nil, err
+	}
 	transport := &http.Transport{TLSClientConfig: config, MaxIdleConnsPerHost: workerCount, DisableCompression: true}
 	api := &apiServer{url, &http.Client{Transport: transport, Timeout: apiTimeout}}
 

@@ -2,7 +2,8 @@
 // `bench --kubernetes` runs it.
 //
 //   - `kubeload record` acts as the cluster (cluster.go), and as a proxy between API server and store (proxy.go).
-//   - `kubeload replay` sends the recording to a store (replay.go), in laps for as long as the caller wants (laps.go).
+//   - `kubeload replay` sends the recording to a store (replay.go), as many tenants (tenant.go), in laps (laps.go).
+//   - `kubeload large-objects` writes a recording of large values, and `kubeload flood` is a tenant without a pace (generated.go).
 package main
 
 import (
@@ -13,6 +14,7 @@ import (
 	"fmt"
 	"log"
 	"os"
+	"runtime/debug"
 	"strings"
 	"time"
 )
@@ -20,9 +22,9 @@ import (
 func main() {
 	log.SetFlags(0)
 	log.SetPrefix("kubeload: ")
-	commands := map[string]func([]string) error{"record": runRecord, "replay": runReplay}
+	commands := map[string]func([]string) error{"record": runRecord, "replay": runReplay, "large-objects": runLargeObjects, "flood": runFlood}
 	if len(os.Args) < 2 || commands[os.Args[1]] == nil {
-		log.Fatal("usage: kubeload record|replay [flags]")
+		log.Fatal("usage: kubeload record|replay|large-objects|flood [flags]")
 	}
 	if err := commands[os.Args[1]](os.Args[2:]); err != nil {
 		log.Fatal(err)
@@ -71,13 +73,14 @@ func runRecord(arguments []string) error {
 	return proxy.finish(*length).save(*output)
 }
 
-// runReplay fills the store, and prints "filled". For each line of standard input, such as "10s", it then replays that
-// much of the cluster's time, and prints the seconds of each request as a JSON array.
+// runReplay fills the store, and prints "filled". For each line of standard input, such as "10s" or "10s compact", it
+// then replays that much of the cluster's time, and prints the turn's figures as JSON.
 func runReplay(arguments []string) error {
 	flags := flag.NewFlagSet("replay", flag.ExitOnError)
-	endpoints := flags.String("endpoints", "", "host and port of each member, separated by commas")
+	store := addTargetFlags(flags)
 	file := flags.String("recording", "", "the file of the recording")
-	compactionInterval := flags.Duration("compaction-interval", 5*time.Minute, "the cluster's time between compactions")
+	tenants := flags.Int("tenants", 1, "how many times the recording runs at once")
+	history := flags.Duration("history", 0, "the cluster's time before the first turn")
 	if err := flags.Parse(arguments); err != nil {
 		return err
 	}
@@ -86,21 +89,24 @@ func runReplay(arguments []string) error {
 	if err != nil {
 		return err
 	}
-	replay, err := newReplay(recorded, strings.Split(*endpoints, ","), *compactionInterval)
+	replay, err := newReplay(recorded, store, *tenants)
 	if err != nil {
 		return err
 	}
-	replay.fill()
+	// The generator has one core, and its garbage collector would count as latency of the store.
+	debug.SetGCPercent(400)
+	replay.fill(*history)
 	fmt.Println("filled")
 
 	output := json.NewEncoder(os.Stdout)
 	input := bufio.NewScanner(os.Stdin)
 	for input.Scan() {
-		length, err := time.ParseDuration(input.Text())
+		text, compacts := strings.CutSuffix(input.Text(), " compact")
+		length, err := time.ParseDuration(text)
 		if err != nil {
 			return err
 		}
-		if err := output.Encode(replay.run(length)); err != nil {
+		if err := output.Encode(replay.run(length, compacts)); err != nil {
 			return err
 		}
 	}

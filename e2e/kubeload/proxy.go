@@ -12,6 +12,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/metadata"
@@ -33,9 +34,9 @@ func (rawCodec) Unmarshal(data []byte, value any) error {
 var anyStream = &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}
 
 // dial opens a connection that takes responses of any size, as etcd's client does.
-func dial(address string) (*grpc.ClientConn, error) {
+func dial(address string, security credentials.TransportCredentials) (*grpc.ClientConn, error) {
 	return grpc.NewClient(address,
-		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithTransportCredentials(security),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)))
 }
 
@@ -56,7 +57,7 @@ type proxy struct {
 }
 
 func startProxy(storeAddress string) (p *proxy, url string, err error) {
-	store, err := dial(storeAddress)
+	store, err := dial(storeAddress, insecure.NewCredentials())
 	if err != nil {
 		return nil, "", err
 	}

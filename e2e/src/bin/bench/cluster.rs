@@ -74,23 +74,16 @@ impl Cluster {
         flags: &[String],
     ) -> Self {
         let members = (0..member_count).map(|index| member_config(kind, index, flags));
-        Self::start_members(kind, members.collect(), value_bytes).await
+        let mut cluster = Self::start_unconnected(kind, members.collect(), value_bytes);
+        cluster.connect(DEFAULT_CONNECTIONS).await;
+        cluster
     }
 
-    /// Starts a cluster in which each sync takes `sync_delay` longer than the disk needs.
-    pub async fn start_with_sync_delay(
-        kind: Kind,
-        member_count: usize,
-        sync_delay: Duration,
-    ) -> Self {
-        let member = |index| member_config(kind, index, &[]).with_sync_delay(sync_delay);
-        Self::start_members(kind, (0..member_count).map(member).collect(), VALUE_BYTES).await
-    }
-
-    async fn start_members(kind: Kind, members: Vec<Member>, value_bytes: usize) -> Self {
+    /// Starts a cluster for another program's clients.
+    pub fn start_unconnected(kind: Kind, members: Vec<Member>, value_bytes: usize) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let servers = Server::start_cluster(folder.path(), &members);
-        let mut cluster = Self {
+        Self {
             kind,
             members,
             servers,
@@ -98,9 +91,7 @@ impl Cluster {
             channels: Vec::new(),
             urls: Vec::new(),
             folder,
-        };
-        cluster.connect(DEFAULT_CONNECTIONS).await;
-        cluster
+        }
     }
 
     /// Puts `key_count` numbered keys under a prefix, as fast as possible.

@@ -1,20 +1,20 @@
-//! Replays on Cairn and on etcd what the API server of a large Kubernetes cluster sends, at the pace of that cluster.
-//!
-//! The turns of a line add up to one interval between two compactions. Its figures are totals over that time, and not
-//! medians of turns, so that they include the compaction and all other background work.
+//! Replays on Cairn and on etcd what Kubernetes API servers send, as tenants of one store, at their recorded pace.
 
+mod capacity;
 mod kubeload;
+mod store;
 
-use std::{fs, os::unix::fs::MetadataExt, path::Path, process::Command, time::Duration};
+use std::{path::Path, process::Command, time::Duration};
 
 use e2e::Kind;
-use rustix::fs::{major, minor};
 
-use self::kubeload::{Replay, recording};
+use self::{
+    kubeload::{large_objects, recording},
+    store::{LoadedStore, Setup, Turn},
+};
 use crate::{
     Arguments,
-    cluster::{Cluster, SINGLE_MEMBER, VALUE_BYTES},
-    report::{Measurement, Report, median},
+    report::{Report, median},
     workload,
 };
 
@@ -24,198 +24,218 @@ const LAP: Duration = Duration::from_secs(60);
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(300);
 /// A sync on the network disks of clouds takes about this long.
 const SLOW_SYNC: Duration = Duration::from_millis(5);
-/// Name, members, and the delay of each sync.
-const LINES: [(&str, usize, Duration); 4] = [
-    ("one", 1, Duration::ZERO),
-    ("three", 3, Duration::ZERO),
-    ("one-slow-disk", 1, SLOW_SYNC),
-    ("three-slow-disk", 3, SLOW_SYNC),
+
+/// What a line measures.
+#[derive(Clone, Copy)]
+enum Line {
+    /// With this delay of each sync.
+    Capacity(Duration),
+    /// The CPU at 200 requests a second.
+    Quiet,
+    /// The CPU for values of a pod's size, with a compaction in each turn.
+    LargeObjects,
+    Flood,
+    /// Cairn alone. It runs only if `--only` names it.
+    Hour,
+}
+
+/// Name, members, and what is measured.
+const LINES: [(&str, usize, Line); 9] = [
+    ("one", 1, Line::Capacity(Duration::ZERO)),
+    ("three", 3, Line::Capacity(Duration::ZERO)),
+    ("one-slow-disk", 1, Line::Capacity(SLOW_SYNC)),
+    ("three-slow-disk", 3, Line::Capacity(SLOW_SYNC)),
+    ("one-quiet", 1, Line::Quiet),
+    ("three-quiet", 3, Line::Quiet),
+    ("large-objects", 1, Line::LargeObjects),
+    ("flood", 1, Line::Flood),
+    ("hour", 1, Line::Hour),
 ];
 
-/// The goals, as multiples of etcd's figures.
-const MAX_CPU_RATIO: f64 = 0.3;
-const MAX_P99_RATIO: f64 = 0.5;
-const MAX_MEMORY_RATIO: f64 = 1.0 / 3.0;
-const MAX_WRITTEN_RATIO: f64 = 1.0;
+const QUIET_NODES: u32 = 1000;
+/// The goals for the CPU, as multiples of etcd's.
+const MAX_QUIET_CPU_RATIO: f64 = 0.45;
+const MAX_LARGE_OBJECTS_CPU_RATIO: f64 = 0.35;
 
-/// The line that runs Cairn alone for an hour. It runs only if `--only` names it.
-const HOUR: &str = "hour";
+/// The tenants beside the one that floods, and the nodes of each.
+const FLOODED_TENANTS: u32 = 99;
+const FLOODED_TENANT_NODES: u32 = 50;
+const MAX_FLOOD_SLOWDOWN: f64 = 2.0;
+
+const HOUR_NODES: u32 = 5000;
 const HOUR_INTERVALS: usize = 12;
 /// The last third of the hour may cost this multiple of the first third.
 const MAX_GROWTH: f64 = 1.2;
 
 /// The names that `--only` accepts.
 pub fn names() -> Vec<String> {
-    let names = LINES.iter().map(|(name, ..)| *name).chain([HOUR]);
-    names.map(str::to_owned).collect()
+    LINES.map(|(name, ..)| name.to_owned()).into()
 }
 
 /// Measures the lines that `--only` names, or all but the hour. Returns whether all goals are met.
 pub async fn run(report: &mut Report, arguments: &Arguments) -> bool {
-    let (rounds, round_duration) = (arguments.rounds(), arguments.round_duration());
-    let recording = recording(arguments.nodes, LAP);
-    let interval = round_duration * rounds as u32;
+    let (nodes, rounds) = (arguments.nodes, arguments.rounds());
+    let recorded = recording(nodes, LAP);
     report.print_baseline_version();
-    report.print(&format!("{} nodes", arguments.nodes));
+    report.print(&format!(
+        "{nodes} nodes in each tenant; one core for all members of a store, and one for the load"
+    ));
 
-    for (name, members, sync_delay) in LINES {
-        if !arguments.selects(name) {
+    for (name, members, line) in LINES {
+        if !arguments.selects(name) || matches!(line, Line::Hour) && !arguments.names(name) {
             continue;
         }
-        let start = async |kind| {
-            let cluster = Cluster::start_with_sync_delay(kind, members, sync_delay).await;
-            LoadedStore::fill(cluster, &recording, interval).await
+        report.print(name);
+        let setup = Setup {
+            members,
+            sync_delay: Duration::ZERO,
+            limits: None,
+            recording: &recorded,
+            tenants: arguments.tenants,
+            turn: arguments.round_duration(),
         };
-        let mut cairn = start(Kind::Cairn).await;
-        let mut etcd = start(Kind::Etcd).await;
-        // The CPU is counted through the other store's turns too, because background work goes on in them.
-        let cpu_before = [&cairn, &etcd].map(|store| store.cluster.cpu_seconds());
-        let [cairn_turns, etcd_turns] = workload::take_turns(
-            rounds,
-            async || cairn.run(round_duration),
-            async || etcd.run(round_duration),
-        )
-        .await;
-        let ours = cairn.total(cairn_turns, interval, cpu_before[0]);
-        let theirs = etcd.total(etcd_turns, interval, cpu_before[1]);
-
-        assert_eq!(ours.requests.work_units, theirs.requests.work_units);
-        let is_delayed = ours.requests.p50_millis >= sync_delay.as_secs_f64() * 1e3;
-        assert!(is_delayed, "strace has not delayed the syncs");
-        compare(report, name, &ours, &theirs);
-    }
-
-    if arguments.names(HOUR) {
-        run_for_an_hour(report, &recording).await;
+        match line {
+            Line::Capacity(sync_delay) => {
+                capacity::compare(
+                    report,
+                    name,
+                    Setup {
+                        sync_delay,
+                        ..setup
+                    },
+                    nodes,
+                )
+                .await
+            }
+            Line::Quiet => {
+                let tenants = QUIET_NODES.div_ceil(nodes);
+                let ratio =
+                    compare_cpu(report, Setup { tenants, ..setup }, rounds, LoadedStore::run).await;
+                report.check_limit(&format!("{name}, CPU"), ratio, MAX_QUIET_CPU_RATIO);
+            }
+            Line::LargeObjects => {
+                let folder = tempfile::tempdir().unwrap();
+                let setup = Setup {
+                    recording: &large_objects(folder.path()),
+                    tenants: 1,
+                    ..setup
+                };
+                let ratio =
+                    compare_cpu(report, setup, rounds, LoadedStore::run_over_compaction).await;
+                report.check_limit(&format!("{name}, CPU"), ratio, MAX_LARGE_OBJECTS_CPU_RATIO);
+            }
+            Line::Flood => {
+                let recording = &recording(FLOODED_TENANT_NODES, LAP);
+                compare_floods(
+                    report,
+                    Setup {
+                        recording,
+                        tenants: FLOODED_TENANTS,
+                        ..setup
+                    },
+                    rounds,
+                )
+                .await;
+            }
+            Line::Hour => {
+                let tenants = HOUR_NODES.div_ceil(nodes);
+                run_for_an_hour(
+                    report,
+                    Setup {
+                        tenants,
+                        turn: COMPACTION_INTERVAL,
+                        ..setup
+                    },
+                )
+                .await;
+            }
+        }
     }
     report.conclude("the measured lines meet their goals")
 }
 
-/// A cluster, and the replay that works on it. The replay is declared first, so that it ends first.
-struct LoadedStore {
-    replay: Replay,
-    cluster: Cluster,
-}
-
-/// What was observed in one turn.
-struct Turn {
-    latencies: Vec<f64>,
-    written_bytes: Option<u64>,
-    memory_mib: f64,
-}
-
-/// The figures of all turns of one store.
-struct Total {
-    requests: Measurement,
-    written_bytes_per_request: Option<f64>,
-    memory_mib: f64,
-    disk_mib: f64,
-}
-
-impl LoadedStore {
-    async fn fill(cluster: Cluster, recording: &Path, compaction_interval: Duration) -> Self {
-        let replay = Replay::start(&cluster, recording, compaction_interval);
-        cluster.wait_until_idle().await;
-        Self { replay, cluster }
-    }
-
-    fn run(&mut self, length: Duration) -> Turn {
-        let written_before = written_bytes(self.cluster.folder());
-        let latencies = self.replay.run(length);
-        let written_after = written_bytes(self.cluster.folder());
+/// Returns Cairn's CPU per request as a multiple of etcd's, over all turns.
+async fn compare_cpu(
+    report: &mut Report,
+    setup: Setup<'_>,
+    rounds: u64,
+    run: fn(&mut LoadedStore) -> Turn,
+) -> f64 {
+    let mut cairn = LoadedStore::fill(Kind::Cairn, setup).await;
+    let mut etcd = LoadedStore::fill(Kind::Etcd, setup).await;
+    // A turn also pays for the background work that it leaves.
+    let run = async |store: &mut LoadedStore| {
+        let before = store.cluster.cpu_seconds();
+        let turn = run(store);
+        assert!(
+            !turn.is_overloaded,
+            "one core of this machine cannot carry that load"
+        );
+        store.cluster.wait_until_idle().await;
         Turn {
-            latencies,
-            written_bytes: written_after
-                .zip(written_before)
-                .map(|(after, before)| after - before),
-            memory_mib: self.cluster.rss_mib(),
-        }
-    }
-
-    /// Adds up turns that took `length` together. The servers had used `cpu_before` seconds before the first.
-    fn total(&self, turns: Vec<Turn>, length: Duration, cpu_before: f64) -> Total {
-        let cpu_seconds = self.cluster.cpu_seconds() - cpu_before;
-        let memory_mib = median(turns.iter().map(|turn| turn.memory_mib));
-        let written_bytes: Option<u64> = turns.iter().map(|turn| turn.written_bytes).sum();
-        let latencies: Vec<f64> = turns.into_iter().flat_map(|turn| turn.latencies).collect();
-        let count = latencies.len() as f64;
-        Total {
-            requests: Measurement::of(latencies, count, length, cpu_seconds),
-            written_bytes_per_request: written_bytes.map(|bytes| bytes as f64 / count),
-            memory_mib,
-            disk_mib: used_mib(self.cluster.folder()),
-        }
-    }
-}
-
-/// Prints the figures of a line, and checks those that have a goal.
-fn compare(report: &mut Report, name: &str, ours: &Total, theirs: &Total) {
-    report.print(&format!(
-        "{name}: {:.0} requests per second",
-        ours.requests.per_second
-    ));
-    let mut print_figure = |what: &str, figure: fn(&Total) -> Option<f64>, goal: Option<f64>| {
-        let Some((ours, theirs)) = figure(ours).zip(figure(theirs)) else {
-            return report.print(&format!(
-                "  {what:<26} cannot be measured on this file system"
-            ));
-        };
-        let ratio = ours / theirs;
-        report.print(&format!(
-            "  {what:<26} cairn {ours:>9.2}  etcd {theirs:>9.2}  ratio {ratio:.2}"
-        ));
-        if let Some(goal) = goal {
-            report.check_limit(&format!("{name}, {what}"), ratio, goal);
+            cpu_seconds: store.cluster.cpu_seconds() - before,
+            ..turn
         }
     };
-    print_figure(
-        "CPU per request, us",
-        |total| Some(total.requests.cpu_micros_per_unit),
-        Some(MAX_CPU_RATIO),
-    );
-    print_figure("p50, ms", |total| Some(total.requests.p50_millis), None);
-    print_figure(
-        "p99, ms",
-        |total| Some(total.requests.p99_millis),
-        Some(MAX_P99_RATIO),
-    );
-    print_figure(
-        "slowest, ms",
-        |total| Some(total.requests.worst_millis),
-        None,
-    );
-    print_figure(
-        "memory, MiB",
-        |total| Some(total.memory_mib),
-        Some(MAX_MEMORY_RATIO),
-    );
-    print_figure(
-        "bytes written per request",
-        |total| total.written_bytes_per_request,
-        Some(MAX_WRITTEN_RATIO),
-    );
-    print_figure("disk in use, MiB", |total| Some(total.disk_mib), None);
+    let [ours, theirs] = workload::take_turns(
+        rounds,
+        async || run(&mut cairn).await,
+        async || run(&mut etcd).await,
+    )
+    .await;
+
+    let [ours, theirs] = [("Cairn", ours), ("Etcd", theirs)].map(|(name, turns)| {
+        for turn in &turns {
+            report.print(&format!("  {name:<5} {turn}"));
+        }
+        turns.iter().map(Turn::cpu_micros_per_request).sum::<f64>() / turns.len() as f64
+    });
+    report.print(&format!(
+        "  CPU per request in us: cairn {ours:.0}, etcd {theirs:.0}, ratio {:.2}",
+        ours / theirs
+    ));
+    ours / theirs
+}
+
+/// Measures what one tenant's flood does to the p99 of the others, with the manual's limits.
+async fn compare_floods(report: &mut Report, setup: Setup<'_>, rounds: u64) {
+    let manifest = e2e::pages::yaml("docs/kubernetes/control-planes.md", "kind: EtcdCluster");
+    let (_, limits) = manifest.split_once("clientLimits:").unwrap();
+    for (kind, limits) in [(Kind::Cairn, Some(limits)), (Kind::Etcd, None)] {
+        let mut store = LoadedStore::fill(kind, Setup { limits, ..setup }).await;
+        let (mut alone, mut flooded) = (Vec::new(), Vec::new());
+        for _ in 0..rounds {
+            alone.push(store.run());
+            flooded.push(store.run_beside_flood());
+            store.cluster.wait_until_idle().await;
+        }
+
+        let alone = median(alone.iter().map(Turn::p99_millis));
+        let puts = median(flooded.iter().map(|(_, puts)| *puts));
+        let flooded = median(flooded.iter().map(|(turn, _)| turn.p99_millis()));
+        report.print(&format!(
+            "  {kind:?}: p99 {alone:.1} ms alone, {flooded:.1} ms beside {puts:.0} puts per second"
+        ));
+        if kind == Kind::Cairn {
+            report.check_limit(
+                "flood, growth of the p99",
+                flooded / alone,
+                MAX_FLOOD_SLOWDOWN,
+            );
+        }
+    }
 }
 
 /// Checks that CPU, memory and disk space stay level.
-async fn run_for_an_hour(report: &mut Report, recording: &Path) {
-    let cluster = Cluster::start(Kind::Cairn, SINGLE_MEMBER, VALUE_BYTES).await;
-    let mut store = LoadedStore::fill(cluster, recording, COMPACTION_INTERVAL).await;
+async fn run_for_an_hour(report: &mut Report, setup: Setup<'_>) {
+    let mut store = LoadedStore::fill(Kind::Cairn, setup).await;
     let mut intervals = Vec::new();
-    for number in 1..=HOUR_INTERVALS {
-        let cpu_before = store.cluster.cpu_seconds();
-        let turn = store.run(COMPACTION_INTERVAL);
-        let total = store.total(vec![turn], COMPACTION_INTERVAL, cpu_before);
-        let figures = [
-            total.requests.cpu_micros_per_unit,
-            total.memory_mib,
-            total.disk_mib,
-        ];
-        let [cpu, memory, disk] = figures;
-        report.print(&format!(
-            "{HOUR}, interval {number:>2}: {cpu:.0} us per request, {memory:.0} MiB of memory, {disk:.0} MiB on disk"
-        ));
-        intervals.push(figures);
+    for _ in 0..HOUR_INTERVALS {
+        let turn = store.run_over_compaction();
+        let disk = used_mib(store.cluster.folder());
+        report.print(&format!("  {turn}, {disk:.0} MiB on disk"));
+        assert!(!turn.is_overloaded);
+        intervals.push([turn.cpu_micros_per_request(), turn.memory_mib, disk]);
     }
 
     let third = HOUR_INTERVALS / 3;
@@ -225,22 +245,6 @@ async fn run_for_an_hour(report: &mut Report, recording: &Path) {
         let growth = sum(&intervals[HOUR_INTERVALS - third..]) / sum(&intervals[..third]);
         report.check_limit(&format!("growth of {what} in an hour"), growth, MAX_GROWTH);
     }
-}
-
-/// The bytes that all programs have written to the device under a folder, with the file system's journal. `None` if the
-/// file system is not on one block device. A process's own counter would count whole folios of the page cache.
-fn written_bytes(folder: &Path) -> Option<u64> {
-    const SECTORS_WRITTEN_FIELD: usize = 6;
-    const SECTOR_BYTES: u64 = 512;
-    let device = fs::metadata(folder).unwrap().dev();
-    let path = format!("/sys/dev/block/{}:{}/stat", major(device), minor(device));
-    let counters = fs::read_to_string(path).ok()?;
-    let sectors: u64 = counters
-        .split_whitespace()
-        .nth(SECTORS_WRITTEN_FIELD)?
-        .parse()
-        .ok()?;
-    Some(sectors * SECTOR_BYTES)
 }
 
 /// The disk space that a folder takes.
@@ -253,39 +257,63 @@ fn used_mib(folder: &Path) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use proto::{etcdserverpb::RangeRequest, keys::range_end};
+    use std::{fs, thread};
 
     use super::*;
 
-    async fn pod_keys(cluster: &Cluster) -> Vec<bytes::Bytes> {
-        let prefix = b"/registry/pods/";
-        let request = RangeRequest {
-            key: prefix.to_vec().into(),
-            range_end: range_end(prefix).into(),
-            ..RangeRequest::default()
-        };
-        let response = cluster.kv(0).range(request).await.unwrap().into_inner();
-        response.kvs.into_iter().map(|kv| kv.key).collect()
+    fn pod_keys(store: &LoadedStore, tenant: u32) -> Vec<String> {
+        let output = Command::new(e2e::tool("etcdctl"))
+            .current_dir(store.pki.path())
+            .args(["--cacert=ca.crt", "--cert=member.crt", "--key=member.key"])
+            .args([
+                "--endpoints",
+                store.cluster.url(),
+                "get",
+                "--prefix",
+                "--keys-only",
+            ])
+            .arg(format!("/tenant-{tenant}/registry/pods/"))
+            .output();
+        let keys = e2e::etcdctl::assert_success(output.unwrap().into());
+        keys.split_whitespace().map(str::to_owned).collect()
     }
 
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "runs kube-apiserver: make full SHARD=kubernetes-replay"]
-    async fn laps_replace_the_same_pods_in_both_stores() {
+    async fn tenants_replace_their_pods_and_see_a_stall() {
         let lap = Duration::from_secs(5);
-        let recording = recording(60, lap);
+        let recording = &recording(60, lap);
+        let setup = Setup {
+            members: 3,
+            sync_delay: SLOW_SYNC,
+            limits: None,
+            recording,
+            tenants: 2,
+            turn: 2 * lap,
+        };
         let mut pods_by_store = Vec::new();
         for kind in [Kind::Cairn, Kind::Etcd] {
-            let cluster = Cluster::start_with_sync_delay(kind, 3, SLOW_SYNC).await;
-            let mut store = LoadedStore::fill(cluster, &recording, lap).await;
-            let pods_before = pod_keys(&store.cluster).await;
-            let turn = store.run(2 * lap);
-            let pods = pod_keys(&store.cluster).await;
+            let mut store = LoadedStore::fill(kind, setup).await;
+            let pods_before = pod_keys(&store, 0);
+            let turn = store.run_over_compaction();
+            let pods = pod_keys(&store, 0);
 
             // In two laps, each of the 60 nodes renews its lease about once, and two pods are replaced.
-            assert!(turn.latencies.len() > 60);
+            assert!(turn.requests > 120 && turn.events > 3 * 100, "{turn}");
+            assert!(turn.p99_millis().is_finite(), "{turn}");
             assert_eq!((pods_before.len(), pods.len()), (600, 600));
             assert_ne!(pods_before, pods);
-            pods_by_store.push(pods);
+            pods_by_store.push((pods, pod_keys(&store, 1)));
+
+            // A store that stops for a while must not pass as a fast one.
+            let pid = store.cluster.servers()[0].pid().to_string();
+            store.cluster.servers()[0].signal("STOP");
+            let resume = thread::spawn(move || {
+                thread::sleep(lap);
+                Command::new("kill").args(["-CONT", &pid]).status().unwrap()
+            });
+            assert!(store.run().p99_millis().is_infinite());
+            resume.join().unwrap();
         }
         assert_eq!(pods_by_store[0], pods_by_store[1]);
         // The next run must test the recording too.

@@ -7,7 +7,7 @@
 //! - `foreign.rs` repeats the benchmark cases with etcd's own load generator.
 //! - `threads.rs` splits the CPU by thread.
 //! - `scale.rs` measures how Cairn scales: `bench --scale`.
-//! - `kubernetes.rs` replays what the API server of a large cluster sends: `bench --kubernetes`.
+//! - `kubernetes.rs` finds how many Kubernetes nodes a store carries: `bench --kubernetes`.
 //! - `shapes.rs` measures reads on unfavorable data, such as many deleted keys: `bench --shapes`.
 //! - `backups.rs` measures backups and restores, here of 1000 MB: `bench --backups 1000`.
 //! - `migration.rs` migrates an etcd, here of 2000 MB: `bench --migration 2000`.
@@ -73,10 +73,10 @@ struct Arguments {
     /// The lines to measure, or the parts of --scale, --shapes, --kubernetes, --migration or --standby, separated by commas [default: all]
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// Length of one turn, in seconds [default: 2, quick: 1, kubernetes: 10]
+    /// Length of one turn, in seconds [default: 2, quick: 1, kubernetes: 15]
     #[arg(long)]
     seconds: Option<f64>,
-    /// Number of turns for each server and line, at least 1 [default: 5, quick: 3, kubernetes: 30]
+    /// Number of turns for each server and line, at least 1 [default: 5, quick: 3, kubernetes: 3]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=100))]
     rounds: Option<u64>,
     /// Compare with the newest released Cairn (e2e/previous) instead of etcd, to find regressions
@@ -94,12 +94,15 @@ struct Arguments {
     /// The first seed of the generated stores of --shapes
     #[arg(long, default_value_t = 1, requires = "shapes")]
     seed: u32,
-    /// Replay what the API server of a Kubernetes cluster sends to its store instead. The first run records that
+    /// Measure the capacity for what Kubernetes API servers send instead. The first run records that
     #[arg(long, conflicts_with_all = ["quick", "before", "foreign", "scale", "shapes", "backups"])]
     kubernetes: bool,
-    /// The nodes of that cluster, each with ten pods
-    #[arg(long, default_value_t = 5000, requires = "kubernetes", value_parser = clap::value_parser!(u32).range(10..=20_000))]
+    /// The nodes of each tenant, each with ten pods
+    #[arg(long, default_value_t = 500, requires = "kubernetes", value_parser = clap::value_parser!(u32).range(10..=20_000))]
     nodes: u32,
+    /// The tenants at which the search for the capacity begins
+    #[arg(long, default_value_t = 1, requires = "kubernetes", value_parser = clap::value_parser!(u32).range(1..=1000))]
+    tenants: u32,
     /// Measure backups and restores instead, on a store of this many megabytes
     #[arg(long, value_name = "MB", conflicts_with_all = ["before", "foreign", "scale"], value_parser = clap::value_parser!(u64).range(1..=10_000))]
     backups: Option<u64>,
@@ -167,7 +170,7 @@ impl Arguments {
     /// The number of turns and the seconds of each, unless flags set them.
     fn default_turns(&self) -> (u64, f64) {
         if self.kubernetes {
-            (30, 10.0)
+            (3, 15.0)
         } else if self.availability {
             (1, availability::SECONDS as f64)
         } else if self.quick {

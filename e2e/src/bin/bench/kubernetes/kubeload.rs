@@ -10,8 +10,6 @@ use std::{
 
 use e2e::{Kind, Server, k8s::ApiServer, target_folder, tool};
 
-use crate::cluster::Cluster;
-
 /// The flags of the recorded API server.
 const API_SERVER_FLAGS: [&str; 3] = [
     // With the default of an hour, the store would grow for that long before any run could be level.
@@ -57,40 +55,22 @@ pub fn recording(nodes: u32, length: Duration) -> PathBuf {
     path
 }
 
-/// A running replay. It panics when the store gives a wrong response, or a watcher misses an event.
-pub struct Replay(Kubeload);
-
-impl Replay {
-    /// Fills a store with the recorded objects, and with the history that it has just before a compaction.
-    pub fn start(cluster: &Cluster, recording: &Path, compaction_interval: Duration) -> Self {
-        let mut program = Kubeload::start(&[
-            "replay",
-            &format!("--endpoints={}", cluster.endpoints()),
-            &format!("--recording={}", recording.display()),
-            &format!(
-                "--compaction-interval={}ms",
-                compaction_interval.as_millis()
-            ),
-        ]);
-        assert_eq!(program.read_line(), "filled");
-        Self(program)
-    }
-
-    /// Replays the next `length` of the cluster's time, at its pace. Returns the seconds that each request took.
-    pub fn run(&mut self, length: Duration) -> Vec<f64> {
-        self.0.write_line(&format!("{}ms", length.as_millis()));
-        serde_json::from_str(&self.0.read_line()).unwrap()
-    }
+/// Writes a recording of 500 updates a second, of 2 to 20 KB each, with three watchers.
+pub fn large_objects(folder: &Path) -> PathBuf {
+    let path = folder.join("large-objects.recording");
+    let mut program = Kubeload::start(&["large-objects", &format!("--output={}", path.display())]);
+    assert!(program.child.wait().unwrap().success());
+    path
 }
 
 /// The program's process, which is killed on drop. Its errors go to this program's standard error.
-struct Kubeload {
+pub struct Kubeload {
     child: Child,
     output: BufReader<ChildStdout>,
 }
 
 impl Kubeload {
-    fn start(arguments: &[&str]) -> Self {
+    pub fn start(arguments: &[&str]) -> Self {
         let mut child = Command::new(tool("kubeload"))
             .args(arguments)
             .stdin(Stdio::piped())
@@ -101,11 +81,11 @@ impl Kubeload {
         Self { child, output }
     }
 
-    fn write_line(&mut self, line: &str) {
+    pub fn write_line(&mut self, line: &str) {
         writeln!(self.child.stdin.as_mut().unwrap(), "{line}").unwrap();
     }
 
-    fn read_line(&mut self) -> String {
+    pub fn read_line(&mut self) -> String {
         let line = (&mut self.output).lines().next();
         line.expect("kubeload has failed; its error is above")
             .unwrap()
