@@ -1,7 +1,7 @@
 //! The log thread: writes raft's appends to the WAL in order, with one sync for each batch.
 
 use std::{
-    sync::Arc,
+    sync::{Arc, mpsc},
     time::{Duration, Instant},
 };
 
@@ -78,7 +78,7 @@ pub(crate) fn write(
 pub(crate) fn run(
     wal: &Mutex<Wal<OsVfs>>,
     shared: &Arc<Shared>,
-    appends: &Receiver<Append>,
+    appends: &mpsc::Receiver<Append>,
     send_to_peers: &Outbox,
 ) {
     while let Ok(first) = appends.recv() {

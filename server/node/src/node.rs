@@ -167,7 +167,8 @@ impl Node {
         let peer_runtime = peer_runtime::start().context("could not start the peer thread")?;
         let transport = peers::start(&shared, client, &data.members, &peer_runtime);
         let outbox: Outbox = Arc::new(move |messages| transport.send(messages));
-        let (to_log, appends) = unbounded();
+        // Not crossbeam's channel, whose receiver would yield the core four times after each write of a quiet cluster.
+        let (to_log, appends) = std::sync::mpsc::channel();
         let (to_fetch, fetches) = unbounded();
         let wal = Arc::new(Mutex::new(data.wal));
         let raft = Raft {
@@ -428,7 +429,7 @@ fn spawn_raft_threads(
     shared: &Arc<Shared>,
     raft: Raft,
     inputs: Receiver<RaftInput>,
-    appends: Receiver<Append>,
+    appends: std::sync::mpsc::Receiver<Append>,
     fetches: Receiver<FetchRequest>,
 ) -> anyhow::Result<Vec<JoinHandle<()>>> {
     let wal = Arc::clone(&raft.wal);

@@ -163,7 +163,7 @@ pub(crate) struct Raft {
     pub monitor: Monitor,
     pub wal: Arc<Mutex<Wal<OsVfs>>>,
     pub shared: Arc<Shared>,
-    pub to_log: Sender<Append>,
+    pub to_log: std::sync::mpsc::Sender<Append>,
     pub to_fetch: Sender<FetchRequest>,
     pub outbox: Outbox,
     pub applier: Arc<Mutex<Applier>>,

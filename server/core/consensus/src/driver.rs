@@ -435,6 +435,9 @@ impl Driver {
             {
                 return Err(Error::DiskBehind);
             }
+            MessageType::MsgAppend if message.entries.is_empty() => {
+                return self.step_empty_append(message);
+            }
             MessageType::MsgSnapshot => return self.step_snapshot(message),
             MessageType::MsgPropose if !self.accepts_forwarded_proposals() => {
                 return self.hold_proposal(message);
@@ -463,6 +466,19 @@ impl Driver {
             RaftError::StepPeerNotFound => Error::UnknownPeer(from),
             _ => self.dropped_proposal_error(),
         })
+    }
+
+    /// An append that only announces a commit gets no response: that would repeat the acknowledgement of its entries. If
+    /// that one was lost, the leader asks again after a heartbeat, with a commit index that is known here.
+    fn step_empty_append(&mut self, append: Message) -> Result<(), Error> {
+        let (commit, message_count) = (self.commit(), self.node.raft.msgs.len());
+        self.node
+            .step(append)
+            .map_err(|_| self.dropped_proposal_error())?;
+        if self.commit() > commit {
+            self.node.raft.msgs.truncate(message_count);
+        }
+        Ok(())
     }
 
     /// Repeats a lost acknowledgement. The commit index of a heartbeat shows how much of the log the leader knows this

@@ -225,3 +225,30 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn entry_is_acknowledged_once_unless_that_is_lost() {
+    let mut cluster = Cluster::started(&[1, 2, 3]);
+    let leader = cluster.leader();
+    cluster.sent.clear();
+    cluster.propose(leader, "a");
+    let acknowledgements = cluster
+        .sent
+        .iter()
+        .filter(|m| has_type(m, MessageType::MsgAppResp));
+    assert_eq!(acknowledgements.count(), 2);
+    assert_eq!(cluster.agreed_applied_data(), ["a"]);
+
+    cluster.drops_message =
+        |m| has_type(m, MessageType::MsgAppResp) && m.from == m.to.map(next_member);
+    cluster.propose(leader, "b");
+    cluster.drops_message = |_| false;
+    cluster.tick();
+    let status = cluster.node(leader).driver.status();
+    assert!(
+        status
+            .peers
+            .iter()
+            .all(|peer| peer.matched == status.last_index)
+    );
+}
