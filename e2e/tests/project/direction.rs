@@ -42,7 +42,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("budget", Io, ""),
     ("http2", Io, ""),
     ("jwt", Io, ""),
-    ("limiter", Io, "units"),
+    ("limiter", Io, "mvcc units"),
     ("metrics", Io, ""),
     ("reload", Io, ""),
     ("rest", Io, "proto"),

@@ -286,9 +286,6 @@ impl Applier {
         // the state ensures that the count sees this batch, either in the state or as growth.
         if let Some(limiter) = shared.limiter() {
             limiter.storage_usage().record(outcome.changes.growth());
-            limiter
-                .storage_usage()
-                .record_history(outcome.changes.history_bytes());
         }
         shared
             .watches

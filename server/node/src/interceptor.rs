@@ -203,8 +203,8 @@ async fn count_bytes_under_prefixes(shared: Arc<Shared>, limiter: Arc<Limiter>) 
             .await;
         let prefix = pending_count.prefix().to_vec();
         let end = proto::keys::prefix_end(&prefix);
-        match spawn_blocking(move || view.stored_bytes(&prefix, end.as_deref())).await {
-            Ok(Ok(bytes)) => limiter.storage_usage().finish_scan(&pending_count, bytes),
+        match spawn_blocking(move || view.live_size(&prefix, end.as_deref())).await {
+            Ok(Ok(size)) => limiter.storage_usage().finish_scan(&pending_count, size),
             Ok(Err(error)) => return shared.fail_node(error),
             // The blocking task has panicked, or the runtime is shutting down.
             Err(_) => return,

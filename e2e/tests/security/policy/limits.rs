@@ -751,6 +751,52 @@ async fn history_of_one_prefix_leaves_room_for_the_others() {
 }
 
 #[tokio::test]
+async fn tiny_keys_and_their_deletion_leave_room_for_the_others() {
+    use proto::etcdserverpb::{RequestOp, TxnRequest, request_op::Request};
+
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("limits.yaml");
+    replace(&file, b"prefixes: [{prefix: '', storedBytes: 2MB}, {prefix: a/, storedBytes: 900kB}, {prefix: b/, storedBytes: 90kB}]");
+    let flags = [&limits_flag(&file), "--quota-backend-bytes=2000000"];
+    let mut server = Server::start(Kind::Cairn, folder.path(), &flags);
+    let url = &server.url().to_owned();
+    let mut puts = (0..).map(|number| RequestOp {
+        request: Some(Request::RequestPut(PutRequest {
+            key: format!("a/{number}").into(),
+            ..PutRequest::default()
+        })),
+    });
+
+    // The first pass counts the keys as they are written, and the second one by a scan.
+    for _ in 0..2 {
+        let mut kv = KvClient::new(client::channel(url));
+        let refusal = loop {
+            let success = puts.by_ref().take(100).collect();
+            if let Err(refusal) = kv
+                .txn(TxnRequest {
+                    success,
+                    ..TxnRequest::default()
+                })
+                .await
+            {
+                break refusal;
+            }
+        };
+        assert!(
+            refusal.message().contains("kept free for deleting"),
+            "{refusal}"
+        );
+        put_sized(url, "b/k", 20_000).await.unwrap();
+        server.stop();
+        server.restart();
+    }
+
+    assert_success(run(&etcdctl(&server), "del --prefix a/"));
+    put_sized(url, "b/k", 20_000).await.unwrap();
+    assert_eq!(assert_success(run(&etcdctl(&server), "alarm list")), "");
+}
+
+#[tokio::test]
 async fn history_counts_for_its_user_before_that_calls_the_member() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("limits.yaml");

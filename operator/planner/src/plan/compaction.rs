@@ -14,9 +14,10 @@ use crate::time::saturating_add;
 
 /// A database that uses at most this share of its quota is left alone.
 const UNTOUCHED_PERCENT: u64 = 25;
-/// Above this share, members may refuse the prefix with the largest history. The database then grows no more, so time counts.
-const CROWDED_PERCENT: u64 = 70;
-const CROWDED_RETENTION: Duration = Duration::from_secs(120);
+/// Above these shares, members may refuse the prefix with the largest history. The database then grows no more, so time
+/// counts. Only tiny keys are refused at the lower share, because of the room that is kept for their deletion.
+const RETENTION_BY_PERCENT: [(u64, Duration); 2] =
+    [(70, Duration::from_mins(2)), (40, Duration::from_mins(15))];
 
 fn has_storage_limits(facts: &Facts<'_>) -> bool {
     facts.observed.spec.client_limits.iter().any(|rules| {
@@ -63,14 +64,17 @@ pub(super) fn compact_early(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -
             at_bytes,
             at_time: None,
         }));
-    let is_crowded = has_storage_limits(facts)
-        && used.saturating_mul(100) > quota.saturating_mul(CROWDED_PERCENT);
-    let deadline = Time(saturating_add(observed.now, CROWDED_RETENTION));
-    next.at_time = next
-        .at_time
-        .take()
-        .or(Some(deadline))
-        .filter(|_| is_crowded);
+    let retention = RETENTION_BY_PERCENT.into_iter().find(|(percent, _)| {
+        used.saturating_mul(100) > quota.saturating_mul(*percent) && has_storage_limits(facts)
+    });
+    next.at_time = retention.map(|(_, retention)| {
+        let deadline = saturating_add(observed.now, retention);
+        Time(
+            next.at_time
+                .as_ref()
+                .map_or(deadline, |time| deadline.min(time.0)),
+        )
+    });
     if used.cast_signed() < next.at_bytes
         && next
             .at_time

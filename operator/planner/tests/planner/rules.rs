@@ -1811,6 +1811,8 @@ fn crowded_database_with_storage_limits_is_compacted_without_growth() {
         (&limits, 76, 3, true),
         (&limits, 76, 1, false),
         (&limits, 60, 3, false),
+        (&limits, 60, 16, true),
+        (&limits, 35, 16, false),
         (&json!({}), 76, 3, false),
     ] {
         let mut observed = idle_cluster();

@@ -91,7 +91,7 @@ pub fn start(backup: &Backup) -> ExitCode {
             }
         });
         runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
-logging::flush();
+        logging::flush();
         result
     });
 

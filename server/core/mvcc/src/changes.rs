@@ -8,7 +8,7 @@ use crate::{
     batch::{Span, WriteBatch},
     engine::{Family, Read},
     error::Error,
-    event::{Event, EventKind, RevisionEvents},
+    event::{Event, EventKind, RevisionEvents, tombstone_bytes},
     revision::Revision,
     store::View,
 };
@@ -18,6 +18,21 @@ use crate::{
 pub struct Changes {
     batch: Arc<WriteBatch>,
     changes: Vec<Change>,
+}
+
+/// What one change adds to the store.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Growth<'a> {
+    /// The revision of the change.
+    pub revision: i64,
+    /// Its key.
+    pub key: &'a [u8],
+    /// The change of [`crate::LiveSize::stored_bytes`].
+    pub stored_bytes: i64,
+    /// The change of [`crate::LiveSize::deletion_bytes`].
+    pub deletion_bytes: i64,
+    /// See [`Event::history_bytes`].
+    pub history_bytes: u64,
 }
 
 /// An [`Event`] whose bytes are in the batch.
@@ -116,26 +131,21 @@ impl Changes {
         self.to_events(&self.changes, |_| None)
     }
 
-    /// The revision and the key of each change, and the bytes that it adds to [`View::stored_bytes`].
-    pub fn growth(&self) -> impl Iterator<Item = (i64, &[u8], i64)> {
+    /// What each change adds to the store.
+    pub fn growth(&self) -> impl Iterator<Item = Growth<'_>> {
         self.changes.iter().map(|change| {
-            (
-                change.revision.main,
-                self.batch.bytes_at(change.key),
-                change.growth,
-            )
-        })
-    }
-
-    /// Like [`Changes::growth`], with [`Event::history_bytes`].
-    pub fn history_bytes(&self) -> impl Iterator<Item = (i64, &[u8], u64)> {
-        self.changes.iter().map(|change| {
-            let bytes = (change.kv.len() as u64).saturating_add_signed(-change.growth);
-            (
-                change.revision.main,
-                self.batch.bytes_at(change.key),
-                bytes + change.kind.history_overhead(),
-            )
+            let key = self.batch.bytes_at(change.key);
+            let superseded = (change.kv.len() as u64).saturating_add_signed(-change.growth);
+            Growth {
+                revision: change.revision.main,
+                key,
+                stored_bytes: change.growth,
+                deletion_bytes: match change.kind {
+                    EventKind::Put { create } => i64::from(create) * tombstone_bytes(key),
+                    EventKind::Delete => -tombstone_bytes(key),
+                },
+                history_bytes: superseded + change.kind.history_overhead(),
+            }
         })
     }
 

@@ -37,11 +37,18 @@ pub enum EventKind {
     Delete,
 }
 
+/// The length of a revision as a row's key. A tombstone's has one more byte.
+const KEY_BYTES: usize = 17;
+
+/// The bytes of the quota that the deletion of a key takes. Its tombstone is a KeyValue with only the key.
+pub(crate) fn tombstone_bytes(key: &[u8]) -> i64 {
+    let field_bytes = 1 + prost::length_delimiter_len(key.len()) + key.len();
+    crate::rows::row_bytes(KEY_BYTES + 1, field_bytes)
+}
+
 impl EventKind {
     /// The bytes that a compaction frees of such a change, apart from KeyValues.
     pub(crate) fn history_overhead(self) -> u64 {
-        /// The length of a revision as a row's key. A tombstone's has one more byte.
-        const KEY_BYTES: usize = 17;
         let row = crate::rows::row_bytes(KEY_BYTES, 0).unsigned_abs();
         match self {
             Self::Put { create: true } => 0,

@@ -51,7 +51,7 @@ mod txn;
 mod write;
 
 pub use batch::{RowChange, WriteBatch};
-pub use changes::Changes;
+pub use changes::{Changes, Growth};
 pub use check::CheckSummary;
 pub use compaction::{CompactionHash, CompactionProgress};
 pub use engine::{Cursor, Engine, EngineError, Family, Fault, Read, is_empty_range};
@@ -65,6 +65,7 @@ pub use layers::{Layered, last_changes};
 pub use mem::{MemEngine, MemSnapshot};
 pub use revision::{Revision, RowKey};
 pub use rows::SCHEDULED_COMPACT;
+pub use size::LiveSize;
 pub use store::{Store, View};
 pub use sweep::{Sweep, SweepStep};
 pub use txn::{is_read_only, is_serializable};

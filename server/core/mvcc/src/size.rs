@@ -8,6 +8,15 @@ use crate::{
     store::View,
 };
 
+/// The size of the current keys of a range.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LiveSize {
+    /// Their encoded KeyValues.
+    pub stored_bytes: i64,
+    /// What their tombstones would take of the quota.
+    pub deletion_bytes: i64,
+}
+
 impl<S: Read> View<S> {
     /// An upper bound of the total bytes that the rows of family `key` take in etcd's database. It is too high by the
     /// 20 KiB of an empty database. Only the other families are read, which are small.
@@ -19,23 +28,24 @@ impl<S: Read> View<S> {
         Ok(u64::try_from(self.size_in_use() - others).unwrap_or_default())
     }
 
-    /// The total size of the current encoded KeyValues from `lower` up to `upper`. This reads every key of the range.
+    /// The size of the current keys from `lower` up to `upper`. This reads every key of the range.
     ///
     /// # Errors
     /// An engine error, or damage.
-    pub fn stored_bytes(&self, lower: &[u8], upper: Option<&[u8]>) -> Result<u64, Error> {
+    pub fn live_size(&self, lower: &[u8], upper: Option<&[u8]>) -> Result<LiveSize, Error> {
         let reader = self.reader();
         let length = |row: &[u8]| match rows::split_current(row)? {
             (_, Some(encoded)) => Ok(encoded.len() as u64),
             (revision, None) => reader.read_version_row(revision).map(|kv| kv.len() as u64),
         };
         let mut cursor = self.snapshot.scan(Family::Current, lower, upper)?;
-        let mut bytes = 0;
+        let mut size = LiveSize::default();
         while cursor.is_valid() {
-            bytes += length(cursor.value())?;
+            size.stored_bytes += length(cursor.value())? as i64;
+            size.deletion_bytes += crate::event::tombstone_bytes(cursor.key());
             cursor.next()?;
         }
-        Ok(bytes)
+        Ok(size)
     }
 }
 

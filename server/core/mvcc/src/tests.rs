@@ -590,7 +590,7 @@ impl Harness {
             &mut self.store,
             Store::open(Arc::new(MemEngine::default())).unwrap(),
         );
-        let bytes_before = store.view().stored_bytes(b"", None).unwrap() as i64;
+        let mut size = store.view().live_size(b"", None).unwrap();
 
         // A prefetch must do no harm, whether or not the batch then writes these keys.
         let guessed: Vec<_> = (0..self.rng.random_range(0..10))
@@ -618,12 +618,12 @@ impl Harness {
 
         let live = self.model.all_key_values();
         let bytes_after: usize = live.iter().map(Message::encoded_len).sum();
-        let growth: i64 = committed.changes.growth().map(|(.., bytes)| bytes).sum();
-        assert_eq!(
-            committed.view.stored_bytes(b"", None),
-            Ok(bytes_after as u64)
-        );
-        assert_eq!(bytes_before + growth, bytes_after as i64);
+        for growth in committed.changes.growth() {
+            size.stored_bytes += growth.stored_bytes;
+            size.deletion_bytes += growth.deletion_bytes;
+        }
+        assert_eq!(committed.view.live_size(b"", None), Ok(size));
+        assert_eq!(size.stored_bytes, bytes_after as i64);
         self.check_view(&committed.view);
         self.check_history(&committed.view);
         self.check_selected_history(&committed.view);

@@ -237,6 +237,7 @@ impl Call {
                     && !backend.is_permitted(self.user.as_deref(), true, &operation.key, &[])
             };
             if self.user.is_some()
+                && !self.description.is_read
                 && backend.room().is_scarce()
                 && self.description.operations.iter().any(is_forbidden)
             {

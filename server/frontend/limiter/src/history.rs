@@ -30,6 +30,13 @@ impl Room {
         self.used > self.quota / 2
     }
 
+    pub(crate) fn after_deletions(self, bytes: i64) -> Self {
+        Self {
+            used: self.used.saturating_add_signed(bytes.max(0)),
+            ..self
+        }
+    }
+
     pub(crate) fn admits(self, history: u64, written: u64) -> bool {
         let free = (self.quota - self.quota / RESERVE_DIVISOR).checked_sub(self.used + written);
         free.is_some_and(|free| history <= free.saturating_mul(HISTORY_PER_FREE_BYTE))

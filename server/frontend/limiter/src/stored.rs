@@ -1,13 +1,15 @@
 //! Counts the bytes under each prefix that has a storage limit. A prefix is scanned once, at one revision. After that,
 //! applied changes keep its count exact, no matter which member received the writes.
 //!
-//! Its history is counted in the same way. The part before the scan is read only once room is scarce.
+//! Its history is counted in the same way. The part before the scan is read only once room is scarce. Deletions are
+//! never refused, so the room for their tombstones is kept free from a key's creation on.
 
 use std::{
     collections::{BTreeSet, HashMap},
     sync::Arc,
 };
 
+use mvcc::{Growth, LiveSize};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -37,6 +39,8 @@ struct State {
     tallies: HashMap<TrackedPrefix, Tally>,
     /// The distinct lengths of the prefixes. A key's prefixes are found by cutting the key at each length.
     prefix_lengths: BTreeSet<usize>,
+    /// The sum of all [`Tally::own_deletion_bytes`].
+    deletion_bytes: i64,
 }
 
 /// The byte count of one prefix.
@@ -47,6 +51,10 @@ struct Tally {
     is_scanned: bool,
     /// The growth after `scan_revision`, plus the result of the scan once `is_scanned` is set.
     bytes: i64,
+    /// What the deletion of all its keys would take, counted in the same way.
+    deletion_bytes: i64,
+    /// The same, without the keys of longer prefixes.
+    own_deletion_bytes: i64,
     /// The bytes that running writes may still add.
     reserved: u64,
     /// The last revision of the earlier history.
@@ -83,6 +91,47 @@ impl State {
         let mut lengths = self.prefix_lengths.range(..=key.len());
         let length = lengths.rfind(|length| self.tallies.contains_key(&key[..**length]))?;
         self.tallies.get_mut(&key[..*length])
+    }
+
+    /// Assigns each key's deletion to its longest prefix again, after the prefixes have changed.
+    fn assign_deletions(&mut self) {
+        let mut totals = Vec::new();
+        for (prefix, tally) in &mut self.tallies {
+            tally.own_deletion_bytes = tally.deletion_bytes;
+            totals.push((Arc::clone(prefix), tally.deletion_bytes));
+        }
+        self.deletion_bytes = 0;
+        for (prefix, bytes) in totals {
+            match prefix
+                .split_last()
+                .and_then(|(_, shorter)| self.innermost(shorter))
+            {
+                Some(outer) => outer.own_deletion_bytes -= bytes,
+                None => self.deletion_bytes += bytes,
+            }
+        }
+    }
+
+    fn record(&mut self, change: Growth<'_>) {
+        let mut is_innermost = true;
+        for length in self.prefix_lengths.range(..=change.key.len()).rev() {
+            let Some(tally) = self.tallies.get_mut(&change.key[..*length]) else {
+                continue;
+            };
+            // A scan includes the changes up to its revision.
+            let is_after = |scan: Option<i64>| scan.is_some_and(|scan| scan < change.revision);
+            if is_after(tally.scan_revision) {
+                tally.bytes += change.stored_bytes;
+                tally.deletion_bytes += change.deletion_bytes;
+            }
+            if std::mem::take(&mut is_innermost) && is_after(tally.history_split) {
+                tally
+                    .later_history
+                    .add(change.revision, change.history_bytes);
+                tally.own_deletion_bytes += change.deletion_bytes;
+                self.deletion_bytes += change.deletion_bytes;
+            }
+        }
     }
 
     /// Begins the history of a new prefix. Those around it begin again, because they may have counted its keys.
@@ -134,8 +183,12 @@ impl StorageUsage {
     pub(crate) fn drop_unused(&self) {
         let state = &mut *self.state.lock();
         let is_used = |prefix: &TrackedPrefix, _: &mut Tally| Arc::strong_count(prefix) > 1;
+        let count = state.tallies.len();
         state.tallies.retain(is_used);
-        state.prefix_lengths = state.tallies.keys().map(|prefix| prefix.len()).collect();
+        if state.tallies.len() < count {
+            state.prefix_lengths = state.tallies.keys().map(|prefix| prefix.len()).collect();
+            state.assign_deletions();
+        }
     }
 
     /// Waits until a prefix needs a scan. Returns the pending scan, and the state of the store to scan.
@@ -166,56 +219,34 @@ impl StorageUsage {
     }
 
     /// Adds the bytes that a scan found. Call it before the next [`StorageUsage::begin_scan`].
-    pub fn finish_scan(&self, scan: &PendingScan, bytes: u64) {
+    pub fn finish_scan(&self, scan: &PendingScan, found: LiveSize) {
         let mut state = self.state.lock();
         // Ignore a scan that began before a reset. The prefix is scanned again.
         if let Some(tally) = state.tallies.get_mut(&scan.prefix)
             && tally.scan_revision == Some(scan.revision)
         {
-            tally.bytes += bytes as i64;
+            tally.bytes += found.stored_bytes;
+            tally.deletion_bytes += found.deletion_bytes;
             tally.is_scanned = true;
+        }
+        // Before that, a prefix around others would be charged for their keys.
+        if state.tallies.values().all(|tally| tally.is_scanned) {
+            state.assign_deletions();
         }
         self.scan_finished.notify_waiters();
     }
 
-    /// Adds applied changes to the counts. Each change is (revision, key, growth in bytes).
-    pub fn record<'a>(&self, changes: impl Iterator<Item = (i64, &'a [u8], i64)>) {
-        let mut changes = changes.peekable();
-        while changes.peek().is_some() {
-            let State {
-                tallies,
-                prefix_lengths,
-            } = &mut *self.state.lock();
-            // No prefix is counted. One that is added later is scanned at a revision that includes these changes.
-            if prefix_lengths.is_empty() {
-                return;
-            }
-            for (revision, key, growth) in changes.by_ref().take(CHANGES_PER_LOCK) {
-                // Update each prefix of the key, unless its scan already includes this revision.
-                for length in prefix_lengths.range(..=key.len()) {
-                    if let Some(tally) = tallies.get_mut(&key[..*length])
-                        && tally
-                            .scan_revision
-                            .is_some_and(|scan_revision| scan_revision < revision)
-                    {
-                        tally.bytes += growth;
-                    }
-                }
-            }
-        }
-    }
-
-    /// Adds applied changes to the histories. Each is (revision, key, bytes that a compaction would free).
-    pub fn record_history<'a>(&self, changes: impl Iterator<Item = (i64, &'a [u8], u64)>) {
+    /// Adds applied changes to the counts.
+    pub fn record<'a>(&self, changes: impl Iterator<Item = Growth<'a>>) {
         let mut changes = changes.peekable();
         while changes.peek().is_some() {
             let mut state = self.state.lock();
-            for (revision, key, bytes) in changes.by_ref().take(CHANGES_PER_LOCK) {
-                if let Some(tally) = state.innermost(key)
-                    && tally.history_split.is_some_and(|split| split < revision)
-                {
-                    tally.later_history.add(revision, bytes);
-                }
+            // No prefix is counted. One that is added later is scanned at a revision that includes these changes.
+            if state.prefix_lengths.is_empty() {
+                return;
+            }
+            for change in changes.by_ref().take(CHANGES_PER_LOCK) {
+                state.record(change);
             }
         }
     }
@@ -223,7 +254,9 @@ impl StorageUsage {
     /// Forgets compacted history. If the store's history is to be scanned now, returns up to which revision.
     pub fn begin_history_scan(&self, room: Room) -> Option<i64> {
         let mut until = None;
-        for tally in self.state.lock().tallies.values_mut() {
+        let mut state = self.state.lock();
+        let room = room.after_deletions(state.deletion_bytes);
+        for tally in state.tallies.values_mut() {
             tally.compact_history(room.compacted);
             tally.is_in_history_scan = room.is_scarce()
                 && tally.history_split.is_some()
@@ -313,12 +346,18 @@ impl StorageUsage {
         room: Room,
     ) -> Result<StorageReservation, Reason> {
         let mut state = self.state.lock();
+        let room = room.after_deletions(state.deletion_bytes);
         let tally = state.tallies.entry(Arc::clone(&prefix)).or_default();
+        let deletion_bytes = u64::try_from(tally.own_deletion_bytes).unwrap_or_default();
         let history = tally.compact_history(room.compacted);
-        if !room.admits(history + tally.writing, tally.writing + bytes) {
+        if !room.admits(
+            history + deletion_bytes + tally.writing,
+            tally.writing + bytes,
+        ) {
             return Err(Reason::History {
                 prefix: String::from_utf8_lossy(&prefix).into_owned(),
                 bytes: history,
+                deletion_bytes,
             });
         }
         tally.writing += bytes;

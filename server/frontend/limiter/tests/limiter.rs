@@ -9,6 +9,7 @@ use limiter::{
     AdmissionRequest, IDLE_TIMEOUT, Limiter, MAX_ACCOUNTS, Permit, Reason, Refusal, Rules, Subject,
     Usage,
 };
+use mvcc::{Growth, LiveSize};
 use tokio::time::{Instant, advance, sleep};
 
 fn limiter_with_rules(text: &str) -> Limiter {
@@ -492,7 +493,16 @@ async fn stored_bytes_track_changes_after_count() {
     assert!(poll!(&mut early_write).is_pending());
     let (scan, ()) = storage_usage.begin_scan(|| ((), 7)).await;
     assert_eq!(scan.prefix(), b"home/a/");
-    let change = |revision, key: &'static str, growth| (revision, key.as_bytes(), growth);
+    let change = |revision, key: &'static str, stored_bytes| Growth {
+        revision,
+        key: key.as_bytes(),
+        stored_bytes,
+        ..Growth::default()
+    };
+    let found = |stored_bytes| LiveSize {
+        stored_bytes,
+        ..LiveSize::default()
+    };
     // Only the second change counts: the first is included in the scan, and the third is outside the prefix.
     storage_usage.record(
         [
@@ -503,7 +513,7 @@ async fn stored_bytes_track_changes_after_count() {
         .into_iter(),
     );
     // The scan finds 40 bytes. With the 20 recorded ones, the waiting write would exceed the limit.
-    storage_usage.finish_scan(&scan, 40);
+    storage_usage.finish_scan(&scan, found(40));
     assert!(matches!(
         refusal_reason(early_write.await),
         Reason::StoredBytes {
@@ -524,10 +534,10 @@ async fn stored_bytes_track_changes_after_count() {
     storage_usage.reset();
     let (stale, ()) = storage_usage.begin_scan(|| ((), 9)).await;
     storage_usage.reset();
-    storage_usage.finish_scan(&stale, 1);
+    storage_usage.finish_scan(&stale, found(1));
     assert_eq!(usage_of(&limiter, "a").stored_bytes, None);
     let (scan, ()) = storage_usage.begin_scan(|| ((), 20)).await;
-    storage_usage.finish_scan(&scan, 5);
+    storage_usage.finish_scan(&scan, found(5));
     assert_eq!(usage_of(&limiter, "a").stored_bytes, Some(5));
 }
 
