@@ -20,6 +20,7 @@ type turn struct {
 	Events            int     `json:"events"`
 	WriteP50Millis    float64 `json:"write_p50_millis"`
 	WriteP99Millis    float64 `json:"write_p99_millis"`
+	ReadP99Millis     float64 `json:"read_p99_millis"`
 	// From the time at which a put was due until a watcher has it.
 	EventP99Millis float64 `json:"event_p99_millis"`
 	IsOverloaded   bool    `json:"is_overloaded"`
@@ -29,10 +30,9 @@ type turn struct {
 type samples struct {
 	isOverloaded, hasTimedOut atomic.Bool
 
-	mutex        sync.Mutex
-	revision     int64
-	requestCount int
-	writes       []time.Duration
+	mutex         sync.Mutex
+	revision      int64
+	reads, writes []time.Duration
 	// When each put was due, and when each event arrived. An event may overtake its response, so they are joined later.
 	puts, events []revisionTime
 }
@@ -45,7 +45,7 @@ type revisionTime struct {
 func (s *samples) reset() {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
-	s.requestCount, s.writes, s.puts, s.events = 0, nil, nil, nil
+	s.reads, s.writes, s.puts, s.events = nil, nil, nil, nil
 	s.isOverloaded.Store(s.hasTimedOut.Load())
 }
 
@@ -63,17 +63,16 @@ func (s *samples) checkAnswered(err error) bool {
 	return true
 }
 
-func (s *samples) addOther() {
+func (s *samples) addRead(due time.Time) {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
-	s.requestCount++
+	s.reads = append(s.reads, time.Since(due))
 }
 
 func (s *samples) addWrite(due time.Time, revision int64, isPut bool) {
 	if time.Since(due) > overloadLatency {
 		s.isOverloaded.Store(true)
 	}
-	s.addOther()
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
 	s.writes = append(s.writes, time.Since(due))
@@ -109,7 +108,8 @@ func (s *samples) summarize() turn {
 		}
 	}
 	return turn{
-		Requests:       s.requestCount,
+		Requests:       len(s.reads) + len(s.writes),
+		ReadP99Millis:  percentileMillis(s.reads, 99),
 		Events:         len(deliveries),
 		WriteP50Millis: percentileMillis(s.writes, 50),
 		WriteP99Millis: percentileMillis(s.writes, 99),

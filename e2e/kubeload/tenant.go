@@ -30,7 +30,7 @@ const (
 )
 
 // A tenant sends a recording to a store, under a prefix of its own. Requests are sent at their recorded times, whether
-// or not earlier ones are answered; only the writes of one key wait for each other. A wrong response ends the program.
+// or not earlier ones are answered; only the writes of one key wait for each other.
 type tenant struct {
 	*replay
 	prefix  string
@@ -273,7 +273,7 @@ func (r *tenant) prepareRead(method string, request []byte, connection *grpc.Cli
 		if !errors.Is(err, io.EOF) {
 			r.samples.checkAnswered(fmt.Errorf("%s: %w", method, err))
 		}
-		r.samples.addOther()
+		r.samples.addRead(due)
 	}
 }
 
@@ -287,7 +287,7 @@ func (r *tenant) prepareGrant(m *message, connection *grpc.ClientConn) call {
 		defer close(this.done)
 		response, err := pb.NewLeaseClient(connection).LeaseGrant(ctx, &request)
 		r.samples.checkAnswered(err)
-		r.samples.addOther()
+		r.samples.addWrite(due, 0, false)
 		this.id = response.GetID()
 	}
 }

@@ -60,6 +60,8 @@ const MAX_LARGE_OBJECTS_CPU_RATIO: f64 = 0.35;
 /// The tenants beside the one that floods, and the nodes of each.
 const FLOODED_TENANTS: u32 = 99;
 const FLOODED_TENANT_NODES: u32 = 50;
+/// The flood must get near the rate that the manual allows a tenant.
+const MIN_FLOOD_PUTS_PER_SECOND: f64 = 400.0;
 const MAX_FLOOD_SLOWDOWN: f64 = 2.0;
 
 const HOUR_NODES: u32 = 5000;
@@ -217,6 +219,10 @@ async fn compare_floods(report: &mut Report, setup: Setup<'_>, rounds: u64) {
             "  {kind:?}: p99 {alone:.1} ms alone, {flooded:.1} ms beside {puts:.0} puts per second"
         ));
         if kind == Kind::Cairn {
+            assert!(
+                alone.is_finite() && puts >= MIN_FLOOD_PUTS_PER_SECOND,
+                "this machine is too slow for the flood"
+            );
             report.check_limit(
                 "flood, growth of the p99",
                 flooded / alone,

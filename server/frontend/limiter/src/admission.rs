@@ -113,8 +113,6 @@ pub enum Reason {
         prefix: String,
         /// The bytes of their history.
         bytes: u64,
-        /// The bytes that are kept free for their deletion.
-        deletion_bytes: u64,
     },
 }
 
@@ -146,15 +144,10 @@ impl fmt::Display for Refusal {
                 f,
                 "is at its limit of {limit} leases: revoke one, or attach several keys to one lease"
             ),
-            Reason::History {
-                prefix,
-                bytes,
-                deletion_bytes,
-            } => write!(
+            Reason::History { prefix, bytes } => write!(
                 f,
-                "would leave others too little of the store's quota: the history under {prefix:?} takes {bytes} bytes, \
-                 and {deletion_bytes} are kept free for deleting its keys; wait for the next compaction, keep fewer keys, \
-                 or have the store compacted or its quota raised"
+                "would leave others too little of the store's quota: the history under {prefix:?} takes {bytes} bytes; \
+                 wait for the next compaction, or have the store compacted or its quota raised"
             ),
             Reason::StoredBytes {
                 prefix,

@@ -46,25 +46,26 @@ pub async fn compare(report: &mut Report, name: &str, setup: Setup<'_>, nodes_pe
         report,
         Kind::Cairn,
         Setup {
-            tenants: theirs.max(1),
+            tenants: theirs.passed.max(1),
             ..setup
         },
     )
     .await;
 
-    let ratio = f64::from(ours) / f64::from(theirs);
-    let [our_nodes, their_nodes] = [ours, theirs].map(|tenants| tenants * nodes_per_tenant);
-    report.print(&format!(
-        "  capacity in nodes: cairn {our_nodes}, etcd {their_nodes}, ratio {ratio:.2}"
-    ));
+    // etcd's capacity lies anywhere below the load that has failed, so only that load proves a ratio.
+    let [ratio, proven] = [theirs.passed, theirs.failed.unwrap()]
+        .map(|theirs| f64::from(ours.passed) / f64::from(theirs));
+    let [our_nodes, their_nodes] =
+        [ours.passed, theirs.passed].map(|tenants| tenants * nodes_per_tenant);
+    report.print(&format!("  capacity in nodes: cairn {our_nodes}, etcd {their_nodes}, ratio {ratio:.2}, at least {proven:.2}"));
     report.check_limit(
         &format!("{name}, etcd's share of the capacity"),
-        1.0 / ratio,
+        1.0 / proven,
         1.0 / MIN_CAPACITY_RATIO,
     );
 
     let memory = |turns: &[(u32, Turn)]| {
-        let found = turns.iter().find(|(tenants, _)| *tenants == theirs);
+        let found = turns.iter().find(|(tenants, _)| *tenants == theirs.passed);
         found.map_or(f64::NAN, |(_, turn)| turn.memory_mib)
     };
     let ratio = memory(&our_turns) / memory(&their_turns);
@@ -73,32 +74,42 @@ pub async fn compare(report: &mut Report, name: &str, setup: Setup<'_>, nodes_pe
 }
 
 /// Returns the capacity in tenants, and the turn of each load. Each has a new store.
-async fn search(report: &mut Report, kind: Kind, setup: Setup<'_>) -> (u32, Vec<(u32, Turn)>) {
+async fn search(report: &mut Report, kind: Kind, setup: Setup<'_>) -> (Bounds, Vec<(u32, Turn)>) {
     let mut bounds = Bounds::default();
     let mut turns = Vec::new();
     let mut next = Some(setup.tenants);
     while let Some(tenants) = next {
-        let turn = LoadedStore::fill(kind, Setup { tenants, ..setup })
-            .await
-            .run_over_compaction();
+        let mut store = LoadedStore::fill(kind, Setup { tenants, ..setup }).await;
+        let mut run = || {
+            let turn = store.run_over_compaction();
+            report.print(&format!(
+                "  {:<5} {tenants:>3} tenants: {turn}",
+                format!("{kind:?}")
+            ));
+            turn
+        };
+        let mut turn = run();
+        // One stall of the machine must not end the search.
+        if turn.p99_millis() >= MAX_P99_MILLIS
+            && turn.write_p50_millis < MAX_P99_MILLIS
+            && !turn.is_overloaded
+        {
+            turn = run();
+        }
+
         let has_passed = turn.p99_millis() < MAX_P99_MILLIS;
         let is_delayed = turn.write_p50_millis >= setup.sync_delay.as_secs_f64() * 1e3;
         assert!(
             is_delayed || !has_passed,
             "strace has not delayed the syncs"
         );
-
-        report.print(&format!(
-            "  {:<5} {tenants:>3} tenants: {turn}",
-            format!("{kind:?}")
-        ));
         if !has_passed && turn.generator_cpu_share > MAX_GENERATOR_CPU_SHARE {
             report.print("  the generator's core was full, so the store may carry more");
         }
         turns.push((tenants, turn));
         next = bounds.record(tenants, has_passed);
     }
-    (bounds.passed, turns)
+    (bounds, turns)
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ pub struct Setup<'a> {
     pub turn: Duration,
 }
 
-/// It panics when the store gives a wrong response, or a watcher misses an event.
+/// It panics when a comparison has the wrong result, or a watcher misses a put.
 pub struct LoadedStore {
     // Declared first, so that it ends first.
     replay: Kubeload,
@@ -47,6 +47,7 @@ pub struct Turn {
     pub write_p50_millis: f64,
     pub write_p99_millis: f64,
     pub event_p99_millis: f64,
+    pub read_p99_millis: f64,
     /// Whether the turn ended early, because requests failed or took seconds.
     pub is_overloaded: bool,
     #[serde(skip)]
@@ -73,12 +74,13 @@ impl fmt::Display for Turn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{:>5.0}/s, p50 {:>5.1} ms, p99 {:>6.1} ms, events {:>6.1} ms, {:>4.0} us, {:>4.0} MiB, \
+            "{:>5.0}/s, p50 {:>5.1} ms, p99 {:>6.1} ms, events {:>6.1} ms, reads {:>6.1} ms, {:>4.0} us, {:>4.0} MiB, \
              compaction {:>4.1} s, generator {:>2.0} %{}",
             f64::from(self.requests) / self.seconds,
             self.write_p50_millis,
             self.write_p99_millis,
             self.event_p99_millis,
+            self.read_p99_millis,
             self.cpu_micros_per_request(),
             self.memory_mib,
             self.compaction_seconds,
