@@ -341,22 +341,19 @@ impl NodeBackend {
         &self,
         caller: &Caller,
         leases: &[i64],
-        check_key: impl Fn(&Auth, &AuthInfo, &[u8]) -> Result<(), Error>,
+        access: state::Access,
     ) -> Result<ReadPermit, Error> {
         if !self.is_auth_enabled() {
             return Ok(ReadPermit(None));
         }
         self.require_user(caller).await?;
         let check = |published: &Published<Snapshot>, user: &AuthInfo| {
-            let auth = &published.auth;
-            if auth.check_admin(user).is_ok() {
-                return Ok(());
-            }
-            for lease in leases {
-                let keys = self.map_store_error(published.view.lease_keys(*lease))?;
-                keys.iter().try_for_each(|key| check_key(auth, user, key))?;
-            }
-            Ok(())
+            let next_key = |lease, from: &[u8]| {
+                self.map_store_error(published.view.next_lease_key(lease, from))
+            };
+            leases
+                .iter()
+                .try_for_each(|lease| published.auth.check_lease(user, *lease, access, &next_key))
         };
         let published = self.check_permission(caller, check).await?;
         Ok(ReadPermit(Some(published.auth.revision())))

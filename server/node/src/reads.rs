@@ -114,7 +114,7 @@ impl ReadRequest for TxnRequest {
         user: &AuthInfo,
     ) -> Result<(), Error> {
         // A read-only transaction has no puts, so the keys of leases need no lookup.
-        state.auth.check_txn(user, self, &|_| Vec::new())
+        state.auth.check_txn(user, self, &|_, _| Ok(None))
     }
 
     fn read(

@@ -329,12 +329,20 @@ impl<S: Read> View<S> {
         lease_keys(&self.snapshot, lease)
     }
 
+    /// The first key from `from` on that is attached to a lease.
+    ///
+    /// # Errors
+    /// An engine error.
+    pub fn next_lease_key(&self, lease: i64, from: &[u8]) -> Result<Option<Bytes>, Error> {
+        Ok(first_lease_keys(&self.snapshot, lease, from, 1)?.pop())
+    }
+
     /// Up to `limit` of the keys attached to a lease, in order.
     ///
     /// # Errors
     /// An engine error.
     pub fn first_lease_keys(&self, lease: i64, limit: usize) -> Result<Vec<Bytes>, Error> {
-        first_lease_keys(&self.snapshot, lease, limit)
+        first_lease_keys(&self.snapshot, lease, b"", limit)
     }
 
     pub(crate) fn reader(&self) -> Reader<'_, S> {

@@ -326,12 +326,12 @@ impl<'a, E: Engine> Writer<'a, E> {
         Ok(keys.len())
     }
 
-    /// The keys attached to a lease, in order.
+    /// The first key from `from` on that is attached to a lease.
     ///
     /// # Errors
     /// An engine error.
-    pub fn lease_keys(&self, lease: i64) -> Result<Vec<Bytes>, Error> {
-        lease_keys(&self.rows(), lease)
+    pub fn next_lease_key(&self, lease: i64, from: &[u8]) -> Result<Option<Bytes>, Error> {
+        Ok(first_lease_keys(&self.rows(), lease, from, 1)?.pop())
     }
 
     /// Reads a row of an etcd bucket other than `key`, such as `lease` or `meta`.
@@ -747,13 +747,14 @@ struct OldVersion {
 
 /// The keys attached to a lease, in order.
 pub(crate) fn lease_keys<R: Read>(rows: &R, lease: i64) -> Result<Vec<Bytes>, Error> {
-    first_lease_keys(rows, lease, usize::MAX)
+    first_lease_keys(rows, lease, b"", usize::MAX)
 }
 
-/// Up to `limit` of the keys attached to a lease, in order.
+/// Up to `limit` of the keys attached to a lease, in order, from the key `from` on.
 pub(crate) fn first_lease_keys<R: Read>(
     rows: &R,
     lease: i64,
+    from: &[u8],
     limit: usize,
 ) -> Result<Vec<Bytes>, Error> {
     let lower = rows::lease_key(lease);
@@ -762,7 +763,11 @@ pub(crate) fn first_lease_keys<R: Read>(
         .checked_add(1)
         .map(u64::to_be_bytes);
     let upper = next_lease.as_ref().map(|id| &id[..]);
-    let mut cursor = rows.scan(Family::LeaseKey, &lower, upper)?;
+    let mut cursor = rows.scan(
+        Family::LeaseKey,
+        &rows::lease_attachment_key(lease, from),
+        upper,
+    )?;
     let mut keys = Vec::new();
     while cursor.is_valid() && keys.len() < limit {
         keys.push(Bytes::copy_from_slice(&cursor.key()[lower.len()..]));

@@ -141,14 +141,13 @@ impl<E: Engine> Batch<'_, E> {
             return Ok(None);
         }
 
-        // The callback cannot return an error, so it leaves a failure of the store in this cell.
+        // The callback's errors are for the client, so it leaves a failure of the store in this cell.
         let store_error = Cell::new(None);
-        let keys_of_lease = |lease: i64| match self.writer.lease_keys(lease) {
-            Ok(keys) => keys,
-            Err(error) => {
+        let keys_of_lease = |lease: i64, from: &[u8]| {
+            self.writer.next_lease_key(lease, from).or_else(|error| {
                 store_error.set(Some(error));
-                Vec::new()
-            }
+                Ok(None)
+            })
         };
         let verdict = auth.check(&caller, request, &keys_of_lease);
         match store_error.take() {

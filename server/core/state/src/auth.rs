@@ -28,7 +28,8 @@ use proto::{
 };
 
 pub use check::LeaseKeys;
-use permissions::{Access, Grants};
+pub use permissions::Access;
+use permissions::Grants;
 pub(crate) use requests::{TokenChange, apply, has_plaintext_password, is_auth_request};
 pub use tokens::{TOKEN_TTL, Tokens, token_index};
 

@@ -31,7 +31,7 @@ impl NodeBackend {
         // Check the permissions first, because the refusal reveals the sizes of the values. The empty list skips the
         // keys that are attached to leases: apply checks everything again.
         let may_write = |state: &Published<Snapshot>, user: &AuthInfo| {
-            state.auth.check_txn(user, request, &|_| Vec::new())
+            state.auth.check_txn(user, request, &|_, _| Ok(None))
         };
         let published = self.check_permission(caller, may_write).await?;
         let mut remaining_bytes =

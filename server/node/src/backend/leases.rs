@@ -8,7 +8,7 @@ use proto::etcdserverpb::{
     LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 };
-use state::{Auth, AuthInfo, Error, Reply, Revoked};
+use state::{Access, Error, Reply, Revoked};
 use tokio::time::{sleep, timeout};
 
 use super::{NodeBackend, POLL_INTERVAL, expect_reply};
@@ -136,7 +136,7 @@ impl NodeBackend {
 
     async fn check_may_renew(&self, caller: &Caller, id: i64) -> Result<(), Error> {
         let permit = self
-            .check_lease_key_permissions(caller, &[id], check_write_key)
+            .check_lease_key_permissions(caller, &[id], Access::Write)
             .await?;
         // Fail if users or roles changed while the keys were checked.
         self.recheck_permit(permit)
@@ -221,14 +221,6 @@ impl NodeBackend {
     }
 }
 
-fn check_read_key(auth: &Auth, user: &AuthInfo, key: &[u8]) -> Result<(), Error> {
-    auth.check_read(user, key, b"")
-}
-
-fn check_write_key(auth: &Auth, user: &AuthInfo, key: &[u8]) -> Result<(), Error> {
-    auth.check_write(user, key, b"")
-}
-
 impl api::LeaseBackend for NodeBackend {
     async fn lease_grant(
         &self,
@@ -293,7 +285,7 @@ impl api::LeaseBackend for NodeBackend {
         self.shared.site.check_primary()?;
         self.require_user(caller).await?;
         let permit = if request.keys {
-            self.check_lease_key_permissions(caller, &[request.id], check_read_key)
+            self.check_lease_key_permissions(caller, &[request.id], Access::Read)
                 .await?
         } else {
             // The response has no keys, so there is no permission to check again.
@@ -320,7 +312,7 @@ impl api::LeaseBackend for NodeBackend {
         expiries.sort_unstable();
         let ids: Vec<i64> = expiries.into_iter().map(|(_, id)| id).collect();
         let permit = self
-            .check_lease_key_permissions(caller, &ids, check_read_key)
+            .check_lease_key_permissions(caller, &ids, Access::Read)
             .await?;
         self.recheck_permit(permit)?;
         Ok(LeaseLeasesResponse {

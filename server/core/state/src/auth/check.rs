@@ -8,8 +8,8 @@ use proto::etcdserverpb::{
 use super::{Access, Auth, AuthInfo};
 use crate::error::Error;
 
-/// Looks up the keys attached to a lease ID. The list is empty if the lease does not exist.
-pub type LeaseKeys<'a> = &'a dyn Fn(i64) -> Vec<Bytes>;
+/// Looks up the first key that is attached to a lease ID, from a key on.
+pub type LeaseKeys<'a> = &'a dyn Fn(i64, &[u8]) -> Result<Option<Bytes>, Error>;
 
 impl Auth {
     /// Checks the user's permissions for a committed request. Requests that need the root role are checked first, by
@@ -31,7 +31,7 @@ impl Auth {
         } else if let Some(r) = &r.txn {
             self.check_txn(caller, r, lease_keys)
         } else if let Some(r) = &r.lease_revoke {
-            self.check_lease(caller, r.id, lease_keys)
+            self.check_lease(caller, r.id, Access::Write, lease_keys)
         } else if let Some(r) = &r.auth_user_get {
             // Users may read their own account without the root role.
             if r.name == caller.username {
@@ -126,7 +126,7 @@ impl Auth {
     ) -> Result<(), Error> {
         self.check_write(caller, &r.key, b"")?;
         // A user that may not revoke a lease may not attach a key to it either.
-        self.check_lease(caller, r.lease, lease_keys)?;
+        self.check_lease(caller, r.lease, Access::Write, lease_keys)?;
         if r.prev_kv {
             self.check_read(caller, &r.key, b"")
         } else {
@@ -143,19 +143,30 @@ impl Auth {
         }
     }
 
-    /// Checks that the caller may write every key that is attached to a lease.
-    fn check_lease(
+    /// Checks that the caller has access to every key that is attached to a lease. One key stands for all in the same
+    /// permitted range, so a lease with many keys does not hold up other clients.
+    ///
+    /// # Errors
+    /// The error for the client.
+    pub fn check_lease(
         &self,
         caller: &AuthInfo,
         id: i64,
+        access: Access,
         lease_keys: LeaseKeys<'_>,
     ) -> Result<(), Error> {
-        if self.check_admin(caller).is_ok() {
+        if id == 0 || self.check_admin(caller).is_ok() {
             return Ok(());
         }
-        let keys = lease_keys(id);
-        keys.iter()
-            .try_for_each(|key| self.check_write(caller, key, b""))
+        let grants = self.grants.get(caller.username.as_bytes());
+        let mut unchecked = Some(&b""[..]);
+        while let Some(from) = unchecked
+            && let Some(key) = lease_keys(id, from)?
+        {
+            self.check_keys(caller, &key, b"", access)?;
+            unchecked = grants.and_then(|grants| grants.end_of_range_with(&key, access));
+        }
+        Ok(())
     }
 
     /// Checks that the caller may read all of `[key, range_end)`. An empty `range_end` means the single key.

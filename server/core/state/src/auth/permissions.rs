@@ -13,8 +13,10 @@ const OPEN_END: &[u8] = b"\0";
 
 /// What a request does with keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Access {
+pub enum Access {
+    /// It reads them.
     Read,
+    /// It changes them.
     Write,
 }
 
@@ -47,12 +49,22 @@ impl Grants {
         grants
     }
 
-    /// Whether all of `[key, range_end)` is permitted. An empty `range_end` means the single key.
-    pub fn is_permitted(&self, key: &[u8], range_end: &[u8], access: Access) -> bool {
-        let ranges = match access {
+    fn ranges(&self, access: Access) -> &Ranges {
+        match access {
             Access::Read => &self.read,
             Access::Write => &self.write,
-        };
+        }
+    }
+
+    /// The first key after a permitted one that is not permitted; `None` if all are.
+    pub fn end_of_range_with(&self, key: &[u8], access: Access) -> Option<&[u8]> {
+        let (_, end) = self.ranges(access).candidate_for(key)?;
+        end.as_deref()
+    }
+
+    /// Whether all of `[key, range_end)` is permitted. An empty `range_end` means the single key.
+    pub fn is_permitted(&self, key: &[u8], range_end: &[u8], access: Access) -> bool {
+        let ranges = self.ranges(access);
         match range_end {
             b"" => ranges.contains(key, End::Before(&next_key(key))),
             OPEN_END => ranges.contains(key, End::Open),
@@ -108,16 +120,20 @@ impl Ranges {
         }
     }
 
+    /// Only the last range that begins at or before `key` can contain it.
+    fn candidate_for(&self, key: &[u8]) -> Option<&Range> {
+        let count = self
+            .merged_ranges
+            .partition_point(|(begin, _)| begin <= key);
+        self.merged_ranges[..count].last()
+    }
+
     fn contains(&self, key: &[u8], end: End<'_>) -> bool {
         // etcd never permits the empty key, because it sorts an empty bound after all others.
         if key.is_empty() {
             return false;
         }
-        // Only the last range that begins at or before `key` can contain it.
-        let candidate_count = self
-            .merged_ranges
-            .partition_point(|(begin, _)| begin <= key);
-        let Some((_, permitted_end)) = self.merged_ranges[..candidate_count].last() else {
+        let Some((_, permitted_end)) = self.candidate_for(key) else {
             return false;
         };
         let permitted_end = End::of(permitted_end.as_ref());

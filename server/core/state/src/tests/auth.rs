@@ -565,6 +565,43 @@ fn old_auth_revision_is_refused() {
 }
 
 #[test]
+fn lease_check_reads_one_key_for_each_permitted_range() {
+    let mut server = TestServer::with_auth_enabled();
+    for (key, end) in [("e", ""), ("x", "\0")] {
+        server
+            .apply_as(ROOT, grant_permission("r", Type::Write, key, end))
+            .unwrap();
+    }
+    let auth = &server.machine.published().auth;
+    let ann = crate::AuthInfo {
+        username: "ann".into(),
+        revision: auth.revision(),
+    };
+
+    let candidates: [&[u8]; 10] = [
+        b"0", b"a", b"aa", b"b", b"bz", b"c", b"e", b"e\0", b"x", b"z",
+    ];
+    for subset in 0..1 << candidates.len() {
+        let mut keys = (0..)
+            .zip(candidates)
+            .filter_map(|(bit, key)| (subset >> bit & 1 == 1).then_some(key));
+        let lookups = std::cell::Cell::new(0);
+        let verdict = auth.check_lease(&ann, 7, crate::Access::Write, &|_, from| {
+            lookups.set(lookups.get() + 1);
+            Ok(keys
+                .clone()
+                .find(|key| *key >= from)
+                .map(Bytes::from_static))
+        });
+        assert_eq!(
+            verdict,
+            keys.try_for_each(|key| auth.check_write(&ann, key, b""))
+        );
+        assert!(lookups.get() <= 3);
+    }
+}
+
+#[test]
 fn lease_needs_write_permission_for_its_keys() {
     let mut server = TestServer::with_auth_enabled();
     let grant_lease = |id| RaftRequest {
