@@ -756,7 +756,7 @@ async fn tiny_keys_and_their_deletion_leave_room_for_the_others() {
 
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("limits.yaml");
-    replace(&file, b"prefixes: [{prefix: '', storedBytes: 2MB}, {prefix: a/, storedBytes: 900kB}, {prefix: b/, storedBytes: 90kB}]");
+    replace(&file, b"prefixes: [{prefix: '', storedBytes: 2MB}, {prefix: a/, storedBytes: 900kB}, {prefix: b/, storedBytes: 50kB}, {prefix: c/, storedBytes: 50kB}]");
     let flags = [&limits_flag(&file), "--quota-backend-bytes=2000000"];
     let mut server = Server::start(Kind::Cairn, folder.path(), &flags);
     let url = &server.url().to_owned();
@@ -783,7 +783,7 @@ async fn tiny_keys_and_their_deletion_leave_room_for_the_others() {
             }
         };
         assert!(
-            refusal.message().contains("kept free for deleting"),
+            refusal.message().contains("too many small keys"),
             "{refusal}"
         );
         put_sized(url, "b/k", 20_000).await.unwrap();
@@ -791,6 +791,9 @@ async fn tiny_keys_and_their_deletion_leave_room_for_the_others() {
         server.restart();
     }
 
+    // A value that does not grow still passes. A flood leaves the room for the deletion.
+    put_sized(url, "a/0", 0).await.unwrap();
+    while put_sized(url, "c/k", 20_000).await.is_ok() {}
     assert_success(run(&etcdctl(&server), "del --prefix a/"));
     put_sized(url, "b/k", 20_000).await.unwrap();
     assert_eq!(assert_success(run(&etcdctl(&server), "alarm list")), "");

@@ -15,7 +15,7 @@ use crate::time::saturating_add;
 /// A database that uses at most this share of its quota is left alone.
 const UNTOUCHED_PERCENT: u64 = 25;
 /// Above these shares, members may refuse the prefix with the largest history. The database then grows no more, so time
-/// counts. Only tiny keys are refused at the lower share, because of the room that is kept for their deletion.
+/// counts. The lower share is for a store of tiny keys, in which much room is kept for deletions.
 const RETENTION_BY_PERCENT: [(u64, Duration); 2] =
     [(70, Duration::from_mins(2)), (40, Duration::from_mins(15))];
 

@@ -436,14 +436,14 @@ fn overlaps(operation: &Operation, prefix: &[u8]) -> bool {
     key.starts_with(prefix) || extends_into_prefix
 }
 
-/// The size of the version that a put writes. With `ignore_value`, that has a copy of the stored value.
+/// The size of the version that a put writes, and of a later tombstone. With `ignore_value`, it has a copy of the stored value.
 fn written_bytes<B: AuthBackend>(backend: &B, put: &Operation) -> u64 {
     let length = put
         .value
         .as_ref()
         .map(|value| value.len())
         .or_else(|| backend.value_length(&put.key));
-    (put.key.len() + length.unwrap_or(0) + KEY_OVERHEAD) as u64
+    (2 * (put.key.len() + KEY_OVERHEAD) + length.unwrap_or(0)) as u64
 }
 
 /// The maximum number of bytes that puts can add to the store. A key that is in both branches of a transaction counts

@@ -107,6 +107,11 @@ pub enum Reason {
         /// The limit.
         limit: u64,
     },
+    /// The keys of a prefix take much more of the store's quota than `storedBytes` counts.
+    SmallKeys {
+        /// The prefix of the keys.
+        prefix: String,
+    },
     /// A prefix with `storedBytes` would leave too little of the store's quota to the others.
     History {
         /// The prefix of the keys.
@@ -143,6 +148,11 @@ impl fmt::Display for Refusal {
             Reason::Leases(limit) => write!(
                 f,
                 "is at its limit of {limit} leases: revoke one, or attach several keys to one lease"
+            ),
+            Reason::SmallKeys { prefix } => write!(
+                f,
+                "has too many small keys under {prefix:?} for its limit storedBytes and the room in the store; \
+                 delete keys, or have the limit or the store's quota raised"
             ),
             Reason::History { prefix, bytes } => write!(
                 f,
@@ -342,7 +352,12 @@ impl Limiter {
             if let Some(limit) = limit
                 && let bytes @ 1.. = written_under(&limit.prefix)
             {
-                let reserved = self.storage_usage.reserve_room(limit.prefix, bytes, room);
+                let reserved = self.storage_usage.reserve_room(
+                    limit,
+                    bytes,
+                    room,
+                    &permit.storage_reservations,
+                );
                 permit
                     .storage_reservations
                     .push(reserved.map_err(|reason| account.refuse(reason, None))?);

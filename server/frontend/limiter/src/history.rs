@@ -9,6 +9,9 @@ use std::collections::VecDeque;
 const HISTORY_PER_FREE_BYTE: u64 = 4;
 /// Prefixes with a limit leave this part of the quota: for other keys, and for writes on their way through other members.
 const RESERVE_DIVISOR: u64 = 20;
+/// The tombstones of a prefix's keys may take this part of its limit, or of the free room. With their rows, tiny keys
+/// would otherwise take five times what `storedBytes` counts.
+const DELETION_DIVISOR: u64 = 4;
 /// A run is closed at this part of the total, which is the error after a compaction within it.
 const RUN_DIVISOR: u64 = 64;
 const MIN_RUN_BYTES: u64 = 64 << 10;
@@ -30,16 +33,28 @@ impl Room {
         self.used > self.quota / 2
     }
 
-    pub(crate) fn after_deletions(self, bytes: i64) -> Self {
+    fn free_after(self, bytes: u64) -> Option<u64> {
+        (self.quota - self.quota / RESERVE_DIVISOR).checked_sub(self.used + bytes)
+    }
+
+    /// Counts the room that is kept for deletions as used. Keys from before their limit may need more than there is.
+    /// None is kept then, because that would stop all prefixes.
+    pub(crate) fn after_deletions(self, bytes: u64) -> Self {
+        let kept = self.free_after(bytes).map_or(0, |_| bytes);
         Self {
-            used: self.used.saturating_add_signed(bytes.max(0)),
+            used: self.used + kept,
             ..self
         }
     }
 
     pub(crate) fn admits(self, history: u64, written: u64) -> bool {
-        let free = (self.quota - self.quota / RESERVE_DIVISOR).checked_sub(self.used + written);
-        free.is_some_and(|free| history <= free.saturating_mul(HISTORY_PER_FREE_BYTE))
+        self.free_after(written)
+            .is_some_and(|free| history <= free.saturating_mul(HISTORY_PER_FREE_BYTE))
+    }
+
+    /// Whether a prefix with this `storedBytes` may grow, if deleting its keys takes `own` of `all` such bytes.
+    pub(crate) fn admits_keys(self, limit: u64, own: u64, all: u64) -> bool {
+        own <= limit.max(self.free_after(all).unwrap_or(0)) / DELETION_DIVISOR
     }
 }
 
@@ -74,6 +89,18 @@ impl History {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn keys_from_before_their_limit_stop_only_their_own_prefix() {
+        let room = Room {
+            quota: 1000,
+            used: 700,
+            compacted: 0,
+        };
+        assert!(!room.admits_keys(270, 600, 610));
+        assert!(room.admits_keys(100, 10, 610));
+        assert!(room.after_deletions(610).admits(50, 10));
+    }
 
     #[test]
     fn long_history_is_counted_closely_in_few_runs() {

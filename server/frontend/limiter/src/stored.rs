@@ -93,6 +93,10 @@ impl State {
         self.tallies.get_mut(&key[..*length])
     }
 
+    fn kept_for_deletions(&self) -> u64 {
+        u64::try_from(self.deletion_bytes).unwrap_or_default()
+    }
+
     /// Assigns each key's deletion to its longest prefix again, after the prefixes have changed.
     fn assign_deletions(&mut self) {
         let mut totals = Vec::new();
@@ -255,7 +259,7 @@ impl StorageUsage {
     pub fn begin_history_scan(&self, room: Room) -> Option<i64> {
         let mut until = None;
         let mut state = self.state.lock();
-        let room = room.after_deletions(state.deletion_bytes);
+        let room = room.after_deletions(state.kept_for_deletions());
         for tally in state.tallies.values_mut() {
             tally.compact_history(room.compacted);
             tally.is_in_history_scan = room.is_scarce()
@@ -338,26 +342,37 @@ impl StorageUsage {
         })
     }
 
-    /// Like [`StorageUsage::reserve`], for the bytes that a write takes of the store's quota.
+    /// Like [`StorageUsage::reserve`], for the bytes that a write takes of the store's quota. `held` has what the write
+    /// has reserved there.
     pub(crate) fn reserve_room(
         self: &Arc<Self>,
-        prefix: TrackedPrefix,
+        limit: StorageLimit,
         bytes: u64,
         room: Room,
+        held: &[StorageReservation],
     ) -> Result<StorageReservation, Reason> {
+        let prefix = limit.prefix;
+        let name = || String::from_utf8_lossy(&prefix).into_owned();
         let mut state = self.state.lock();
-        let room = room.after_deletions(state.deletion_bytes);
+        let all_deletions = state.kept_for_deletions();
         let tally = state.tallies.entry(Arc::clone(&prefix)).or_default();
-        let deletion_bytes = u64::try_from(tally.own_deletion_bytes).unwrap_or_default();
+
+        let grows = held
+            .iter()
+            .any(|held| !held.is_history && held.prefix == prefix);
+        let own_deletions = u64::try_from(tally.own_deletion_bytes).unwrap_or_default();
+        if grows && !room.admits_keys(limit.bytes, own_deletions, all_deletions) {
+            return Err(Reason::SmallKeys { prefix: name() });
+        }
+
         let history = tally.compact_history(room.compacted);
-        if !room.admits(
-            history + deletion_bytes + tally.writing,
-            tally.writing + bytes,
-        ) {
+        if !room
+            .after_deletions(all_deletions)
+            .admits(history + tally.writing, tally.writing + bytes)
+        {
             return Err(Reason::History {
-                prefix: String::from_utf8_lossy(&prefix).into_owned(),
+                prefix: name(),
                 bytes: history,
-                deletion_bytes,
             });
         }
         tally.writing += bytes;
