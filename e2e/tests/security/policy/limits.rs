@@ -795,7 +795,7 @@ async fn tiny_keys_and_their_deletion_leave_room_for_the_others() {
     put_sized(url, "a/0", 0).await.unwrap();
     while put_sized(url, "c/k", 20_000).await.is_ok() {}
     assert_success(run(&etcdctl(&server), "del --prefix a/"));
-    put_sized(url, "b/k", 20_000).await.unwrap();
+    put_sized(url, "b/k", 1).await.unwrap();
     assert_eq!(assert_success(run(&etcdctl(&server), "alarm list")), "");
 }
 
@@ -831,6 +831,7 @@ async fn history_counts_for_its_user_before_that_calls_the_member() {
         put(AS_ANN, "ann/k", 1).contains("the history under")
     });
     assert!(put(AS_ANN, "bob/k", 120_000).contains("permission denied"));
+    assert!(put("--debug=false", "bob/k", 120_000).contains("user name is empty"));
     assert_eq!(
         assert_success(run(&etcdctl, &format!("{AS_ROOT} alarm list"))),
         ""

@@ -236,11 +236,21 @@ impl Call {
                 operation.kind == OperationKind::Put
                     && !backend.is_permitted(self.user.as_deref(), true, &operation.key, &[])
             };
-            if self.user.is_some()
-                && !self.description.is_read
+            if !self.description.is_read
                 && backend.room().is_scarce()
-                && self.description.operations.iter().any(is_forbidden)
+                && let Some(put) = self
+                    .description
+                    .operations
+                    .iter()
+                    .find(|operation| is_forbidden(operation))
             {
+                if self.user.is_none() {
+                    // This error makes a client with an old token log in again.
+                    let permit = backend
+                        .permit_read(&self.client_info.caller, &put.key, &[])
+                        .await;
+                    permit.map_err(crate::status::from_error)?;
+                }
                 return Err(crate::status::from_error(state::Error::PermissionDenied));
             }
         }

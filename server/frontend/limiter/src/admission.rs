@@ -151,8 +151,8 @@ impl fmt::Display for Refusal {
             ),
             Reason::SmallKeys { prefix } => write!(
                 f,
-                "has too many small keys under {prefix:?} for its limit storedBytes and the room in the store; \
-                 delete keys, or have the limit or the store's quota raised"
+                "has too many small keys under {prefix:?}: beside its limit storedBytes, the store must have room to \
+                 delete them; keep fewer keys, or have the store compacted or its quota raised"
             ),
             Reason::History { prefix, bytes } => write!(
                 f,

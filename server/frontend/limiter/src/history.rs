@@ -9,9 +9,10 @@ use std::collections::VecDeque;
 const HISTORY_PER_FREE_BYTE: u64 = 4;
 /// Prefixes with a limit leave this part of the quota: for other keys, and for writes on their way through other members.
 const RESERVE_DIVISOR: u64 = 20;
-/// The tombstones of a prefix's keys may take this part of its limit, or of the free room. With their rows, tiny keys
-/// would otherwise take five times what `storedBytes` counts.
-const DELETION_DIVISOR: u64 = 4;
+/// A prefix has no small keys if their tombstones would take at most this part of its limit.
+const SMALL_KEYS_DIVISOR: u64 = 4;
+/// This part of the free room is never kept for deletions. Keys from before their limit may need more than there is.
+const UNKEPT_DIVISOR: u64 = 16;
 /// A run is closed at this part of the total, which is the error after a compaction within it.
 const RUN_DIVISOR: u64 = 64;
 const MIN_RUN_BYTES: u64 = 64 << 10;
@@ -37,10 +38,10 @@ impl Room {
         (self.quota - self.quota / RESERVE_DIVISOR).checked_sub(self.used + bytes)
     }
 
-    /// Counts the room that is kept for deletions as used. Keys from before their limit may need more than there is.
-    /// None is kept then, because that would stop all prefixes.
+    /// Counts the room that is kept for deletions as used.
     pub(crate) fn after_deletions(self, bytes: u64) -> Self {
-        let kept = self.free_after(bytes).map_or(0, |_| bytes);
+        let free = self.free_after(0).unwrap_or(0);
+        let kept = bytes.min(free - free / UNKEPT_DIVISOR);
         Self {
             used: self.used + kept,
             ..self
@@ -54,7 +55,7 @@ impl Room {
 
     /// Whether a prefix with this `storedBytes` may grow, if deleting its keys takes `own` of `all` such bytes.
     pub(crate) fn admits_keys(self, limit: u64, own: u64, all: u64) -> bool {
-        own <= limit.max(self.free_after(all).unwrap_or(0)) / DELETION_DIVISOR
+        own <= limit / SMALL_KEYS_DIVISOR || self.admits(own, all)
     }
 }
 
@@ -99,7 +100,23 @@ mod tests {
         };
         assert!(!room.admits_keys(270, 600, 610));
         assert!(room.admits_keys(100, 10, 610));
-        assert!(room.after_deletions(610).admits(50, 10));
+        assert!(room.after_deletions(610).admits(20, 10));
+    }
+
+    #[test]
+    fn fuller_store_never_admits_more() {
+        for (deletions, history) in [(0, 500), (300, 100), (300, 10), (900, 50)] {
+            let admits = |used| {
+                Room {
+                    quota: 1000,
+                    used,
+                    compacted: 0,
+                }
+                .after_deletions(deletions)
+                .admits(history, 1)
+            };
+            assert!(admits(0) && (0..1100).rev().map(admits).is_sorted());
+        }
     }
 
     #[test]
