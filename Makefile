@@ -65,7 +65,7 @@ NEEDS = $(CROSS_NEEDS) $(call needs_of,advisories,rust disk=5) \
 	$(call needs_of,dist,$(foreach other,$(filter-out $(NATIVE),$(ARCHITECTURES)),cross=$(CPU_$(other)))) \
 	$(call needs_of,images dist,workspace go images) \
 	$(call needs_of,dist,bookworm command=dpkg-shlibdeps:dpkg-dev command=ssh-keygen:openssh-client) \
-	$(call needs_of,bench bench-foreign bench-client scale pictures,workspace go command=strace) \
+	$(call needs_of,bench bench-foreign bench-client scale,workspace go command=strace) \
 	$(call needs_of,pictures,command=gnuplot:gnuplot-nox) \
 	$(call needs_of,screenshots,workspace go browser) \
 	$(call needs_of,record,workspace go history) \
@@ -264,10 +264,8 @@ bench-foreign: release-server bench-client ## Run only the benchmarks that use e
 	$(PROGRAMS)/bench --foreign $(if $(filter file,$(origin BENCH)),,$(BENCH))
 
 .PHONY: pictures
-pictures: export CAIRN_PROGRAMS = $(RELEASE)
-pictures: release-server bench-client ## Draw the pictures of docs/reference/performance.md: the figures of `make bench`, a failover and a rolling restart (needs gnuplot).
-	$(PROGRAMS)/bench --timelines $(CACHE)/timelines
-	gnuplot -e 'timelines = "$(CACHE)/timelines"; figures = "e2e/bench/results/$(shell uname -m)-$(shell nproc)-cores.txt"' docs/pictures/draw.gnuplot
+pictures: needs ## Draw the picture of availability from its report in e2e/bench/results (needs gnuplot).
+	gnuplot docs/pictures/draw.gnuplot
 
 .PHONY: screenshots
 screenshots: build ## Take a picture of each page of the console, and update the one in the manual.
@@ -277,7 +275,7 @@ screenshots: build ## Take a picture of each page of the console, and update the
 	cp $(CACHE)/screenshots/space-light.png docs/pictures/console.png
 
 # As in: make scale SCALE=--quick
-SCALE = --keep e2e/bench/results/$(shell uname -m)-$(shell nproc)-cores-scale.txt
+SCALE :=
 .PHONY: scale
 scale: export CAIRN_PROGRAMS = $(RELEASE)
 scale: release-server bench-client ## Measure how Cairn grows up to 10 million keys and 20 GB: start, CPU per request, compaction, a member that catches up; many watches and leases (25 minutes, 30 GB).

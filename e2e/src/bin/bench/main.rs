@@ -13,7 +13,6 @@
 //! - `migration.rs` migrates an etcd, here of 2000 MB: `bench --migration 2000`.
 //! - `standby.rs` measures a standby beside `etcdctl make-mirror`, here of 2000 MB: `bench --standby 2000`.
 //! - `inspect.rs` measures `cairn du` and `top`, here on a million keys: `bench --inspect 1000000`.
-//! - `timelines.rs` records latencies during a failover and a rolling restart: `bench --timelines FOLDER`.
 //! - `availability.rs` measures what a client sees of slow disks and other lasting faults: `bench --availability`.
 //! - `neighbours.rs` measures noisy neighbours, and the cost of client rate limits and of the audit log.
 
@@ -32,7 +31,6 @@ mod scale;
 mod shapes;
 mod standby;
 mod threads;
-mod timelines;
 mod workload;
 
 use std::{path::PathBuf, process::ExitCode, time::Duration};
@@ -118,9 +116,6 @@ struct Arguments {
     /// Measure what a client sees of slow disks and other lasting faults instead (root)
     #[arg(long, conflicts_with_all = ["before", "foreign", "scale", "shapes", "kubernetes", "backups", "migration", "standby", "inspect"])]
     availability: bool,
-    /// Record the latencies of one client during a failover and a rolling restart instead, into this folder
-    #[arg(long, value_name = "FOLDER", exclusive = true)]
-    timelines: Option<PathBuf>,
     /// Save the report to this file
     #[arg(long)]
     keep: Option<PathBuf>,
@@ -503,11 +498,6 @@ async fn fill(cluster: &Cluster, setup: Setup) {
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    if let Some(folder) = &arguments.timelines {
-        timelines::record_all(folder).await;
-        return ExitCode::SUCCESS;
-    }
-
     let known = arguments.line_names();
     if let Some(unknown) = arguments.only.iter().find(|name| !known.contains(name)) {
         eprintln!("there is no line {unknown}; there are {}", known.join(", "));

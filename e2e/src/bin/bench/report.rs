@@ -146,7 +146,7 @@ impl Report {
         let commit = first_line(Command::new("git").args(["describe", "--always", "--dirty"]));
         self.print(&format!("commit {commit}; {cpu_model}"));
         self.print(&format!(
-            "{cores} cores shared with the client; {rounds} turns of {:.1}s each, medians; \
+            "{cores} cores for servers and client; {rounds} turns of {:.1}s each, medians; \
              fdatasync {:.0}/s",
             round_duration.as_secs_f64(),
             sync_rate(folder.path())
