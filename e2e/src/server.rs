@@ -518,7 +518,11 @@ fn with_slow_syncs(binary: &Path, delay: Duration) -> Command {
     let micros = delay.as_micros();
     let mut strace = Command::new("strace");
     strace.args(["--daemonize", "--follow-forks", "--seccomp-bpf"]);
-    strace.args(["--output=/dev/null", "--trace=fsync,fdatasync"]);
+    // strace stops a new thread at every system call until it has made a traced one. Each begins with one of the last two.
+    strace.args([
+        "--output=/dev/null",
+        "--trace=fsync,fdatasync,set_robust_list,sigaltstack",
+    ]);
     strace.arg(format!("--inject=fsync,fdatasync:delay_exit={micros}us"));
     strace.arg(binary);
     strace
