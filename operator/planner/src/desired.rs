@@ -62,7 +62,7 @@ const GATES_WITH_CHECKPOINTS: &str = "CompactHashCheck=true,LeaseCheckpoint=true
 /// The server's flag for the maximum database size, in bytes.
 pub(crate) const QUOTA_FLAG: &str = "--quota-backend-bytes";
 /// Default resource requests for the members of a new cluster. A kubelet evicts pods without requests first. A member
-/// with a million keys uses 160 to 250 MiB (`e2e/bench/results`).
+/// that serves 5,000 nodes uses 200 MiB (`e2e/bench/results`).
 const DEFAULT_REQUESTS: [(&str, &str); 2] = [("cpu", "100m"), ("memory", "256Mi")];
 /// Failures of the startup probe, two seconds apart, after which the kubelet restarts a member.
 const STARTUP_FAILURES: u32 = 300;
