@@ -50,7 +50,6 @@ const EXCUSED_COMMANDS: &[(&str, &str)] = &[
         "cairn backup verify --all --history ID",
         "the `backups` tests use both flags",
     ),
-    ("etcdctl snapshot save", ONLY_MENTIONED),
     (
         "cairn snapshot restore db.snapshot --data-dir NEW-DIRECTORY",
         "the `takeover` tests run it",
