@@ -12,7 +12,8 @@ const RESERVE_DIVISOR: u64 = 20;
 /// A prefix has no small keys if their tombstones would take at most this part of its limit.
 const SMALL_KEYS_DIVISOR: u64 = 4;
 /// This part of the free room is never kept for deletions. Keys from before their limit may need more than there is.
-const UNKEPT_DIVISOR: u64 = 16;
+/// With a sixteenth, one flood could take more than a prefix of small keys leaves.
+const UNKEPT_DIVISOR: u64 = 32;
 /// A run is closed at this part of the total, which is the error after a compaction within it.
 const RUN_DIVISOR: u64 = 64;
 const MIN_RUN_BYTES: u64 = 64 << 10;
@@ -100,7 +101,7 @@ mod tests {
         };
         assert!(!room.admits_keys(270, 600, 610));
         assert!(room.admits_keys(100, 10, 610));
-        assert!(room.after_deletions(610).admits(20, 10));
+        assert!(room.after_deletions(610).admits(10, 2));
     }
 
     #[test]
