@@ -225,6 +225,9 @@ impl StorageUsage {
     /// Adds the bytes that a scan found. Call it before the next [`StorageUsage::begin_scan`].
     pub fn finish_scan(&self, scan: &PendingScan, found: LiveSize) {
         let mut state = self.state.lock();
+        let overlaps = state.tallies.iter().any(|(other, tally)| {
+            tally.is_scanned && (other.starts_with(&scan.prefix) || scan.prefix.starts_with(other))
+        });
         // Ignore a scan that began before a reset. The prefix is scanned again.
         if let Some(tally) = state.tallies.get_mut(&scan.prefix)
             && tally.scan_revision == Some(scan.revision)
@@ -232,6 +235,8 @@ impl StorageUsage {
             tally.bytes += found.stored_bytes;
             tally.deletion_bytes += found.deletion_bytes;
             tally.is_scanned = true;
+            // Writes do not wait for the other scans.
+            state.deletion_bytes += if overlaps { 0 } else { found.deletion_bytes };
         }
         // Before that, a prefix around others would be charged for their keys.
         if state.tallies.values().all(|tally| tally.is_scanned) {
@@ -287,7 +292,9 @@ impl StorageUsage {
 
     /// Discards all counts, so that the prefixes are scanned again. Call it after a snapshot has replaced the keys.
     pub fn reset(&self) {
-        for tally in self.state.lock().tallies.values_mut() {
+        let mut state = self.state.lock();
+        state.deletion_bytes = 0;
+        for tally in state.tallies.values_mut() {
             *tally = Tally {
                 // Running writes still hold their reservations, and release them later.
                 reserved: tally.reserved,
@@ -403,6 +410,31 @@ impl Drop for StorageReservation {
             .get_mut(&self.prefix)
         {
             *tally.reserved_mut(self.is_history) -= self.bytes;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn room_for_deletions_is_kept_from_the_first_scan_on() {
+        let usage = StorageUsage::default();
+        let _tracked = ["a/", "b/", "c/"].map(|prefix| usage.track_prefix(prefix));
+        for _ in 0..2 {
+            for kept in [10, 20, 30] {
+                let (scan, ()) = usage.begin_scan(|| ((), 1)).await;
+                usage.finish_scan(
+                    &scan,
+                    LiveSize {
+                        stored_bytes: 1,
+                        deletion_bytes: 10,
+                    },
+                );
+                assert_eq!(usage.state.lock().kept_for_deletions(), kept);
+            }
+            usage.reset();
         }
     }
 }
