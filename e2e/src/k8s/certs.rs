@@ -8,7 +8,10 @@ use rcgen::{
     Issuer, KeyPair, KeyUsagePurpose, SanType,
 };
 
-use crate::k8s::layout::{API_SERVICE_ADDRESS, CONTROL_PLANE_IP, Layout, node_address, node_name};
+use crate::k8s::{
+    layout::{Layout, node_name},
+    network::{network, node_address},
+};
 
 /// Writes the CA, the certificates of all components, and the service account key.
 pub fn write(layout: &Layout, node_count: usize) -> Result<()> {
@@ -26,10 +29,10 @@ pub fn write(layout: &Layout, node_count: usize) -> Result<()> {
         "kubernetes",
         "kubernetes.default",
         "kubernetes.default.svc",
-        "kubernetes.default.svc.cluster.local",
+        &format!("kubernetes.default.svc.{}", network().domain),
         "localhost",
-        CONTROL_PLANE_IP,
-        API_SERVICE_ADDRESS,
+        network().control_plane,
+        network().api_service,
         "127.0.0.1",
     ];
     let admin_group = Some("system:masters");

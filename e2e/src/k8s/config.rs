@@ -7,9 +7,10 @@ use anyhow::{Context, Result};
 use crate::k8s::{
     certs, images,
     layout::{
-        API_PORT, CONTROL_PLANE_IP, Instance, LARGE_VOLUME_SIZE, Layout, POD_CIDR, Store,
-        VOLUME_SIZE, VOLUMES_PER_NODE, node_address, node_name, node_pod_cidr,
+        API_PORT, Instance, LARGE_VOLUME_SIZE, Layout, Store, VOLUME_SIZE, VOLUMES_PER_NODE,
+        node_name,
     },
+    network::{Network, control_plane_port, network, node_address, node_pod_cidr},
 };
 
 /// The Kubernetes components in the combined binary `node`. The name under which it is run selects one.
@@ -34,7 +35,7 @@ pub fn write(layout: &Layout, instance: &Instance) -> Result<()> {
     link_programs(layout, instance.store)?;
     certs::write(layout, instance.node_count)?;
 
-    let server = format!("https://{CONTROL_PLANE_IP}:{API_PORT}");
+    let server = format!("https://{}", control_plane_port(API_PORT));
     let admin = layout.kubeconfig();
     fs::write(&admin, kubeconfig(layout, "admin", &server)?)?;
     for component in ["kube-controller-manager", "kube-scheduler", "kube-proxy"] {
@@ -45,7 +46,7 @@ pub fn write(layout: &Layout, instance: &Instance) -> Result<()> {
     }
 
     fs::write(layout.path("dns/Corefile"), corefile(layout))?;
-    fs::write(layout.path("resolv.conf"), RESOLV_CONF)?;
+    fs::write(layout.path("resolv.conf"), resolv_conf())?;
     // The kubelets get this empty file as `resolvConf`, so that pods use only CoreDNS and external names do not
     // resolve.
     fs::write(layout.path("empty"), "")?;
@@ -63,8 +64,16 @@ pub fn write(layout: &Layout, instance: &Instance) -> Result<()> {
 }
 
 /// The name server and search path for commands that enter the Kubernetes instance from outside.
-const RESOLV_CONF: &str = "nameserver 10.99.0.1\n\
-    search default.svc.cluster.local svc.cluster.local cluster.local\noptions ndots:5\n";
+fn resolv_conf() -> String {
+    let Network {
+        control_plane,
+        domain,
+        ..
+    } = network();
+    format!(
+        "nameserver {control_plane}\nsearch default.svc.{domain} svc.{domain} {domain}\noptions ndots:5\n"
+    )
+}
 
 /// The binary that contains all of Kubernetes, in the version that `CAIRN_KUBERNETES` selects.
 pub fn kubernetes_binary() -> Result<std::path::PathBuf> {
@@ -128,20 +137,26 @@ fn corefile(layout: &Layout) -> String {
     let certificate = pki("coredns", "crt");
     let key = pki("coredns", "key");
     let ca_certificate = pki("ca", "crt");
+    let Network {
+        control_plane,
+        domain,
+        ..
+    } = network();
+    let [api, ready] = [API_PORT, 8181].map(control_plane_port);
     format!(
         ".:53 {{
     errors
-    bind {CONTROL_PLANE_IP}
-    ready {CONTROL_PLANE_IP}:8181
-    kubernetes cluster.local in-addr.arpa ip6.arpa {{
-        endpoint https://{CONTROL_PLANE_IP}:{API_PORT}
+    bind {control_plane}
+    ready {ready}
+    kubernetes {domain} in-addr.arpa ip6.arpa {{
+        endpoint https://{api}
         tls {certificate} {key} {ca_certificate}
         pods insecure
         ttl 30
     }}
     cache 30 {{
-        disable success cluster.local
-        disable denial cluster.local
+        disable success {domain}
+        disable denial {domain}
     }}
 }}
 "
@@ -219,7 +234,7 @@ fn write_node_files(layout: &Layout, instance: &Instance, node_number: usize) ->
     }
 
     let name = node_name(node_number);
-    let server = format!("https://{CONTROL_PLANE_IP}:{API_PORT}");
+    let server = format!("https://{}", control_plane_port(API_PORT));
     fs::write(
         layout.kubeconfig_of(&name),
         kubeconfig(layout, &name, &server)?,
@@ -254,6 +269,11 @@ fn kubelet_config(layout: &Layout, instance: &Instance, node_number: usize) -> S
     let logs = layout.logs_folder().join(format!("{name}-pods"));
     let plugins = layout.node(node_number).join("plugins");
     let empty_resolv_conf = layout.path("empty");
+    let Network {
+        control_plane,
+        domain,
+        ..
+    } = network();
 
     format!(
         "apiVersion: kubelet.config.k8s.io/v1beta1
@@ -274,8 +294,8 @@ oomScoreAdj: 0
 containerRuntimeEndpoint: unix://{socket}
 podLogsDir: {logs}
 volumePluginDir: {plugins}
-clusterDomain: cluster.local
-clusterDNS: [{CONTROL_PLANE_IP}]
+clusterDomain: {domain}
+clusterDNS: ['{control_plane}']
 resolvConf: {empty}
 seccompDefault: true
 imageGCHighThresholdPercent: 100
@@ -293,13 +313,14 @@ evictionHard: {{memory.available: 100Mi, nodefs.available: 1%, imagefs.available
 fn kube_proxy_config(layout: &Layout, node_number: usize) -> String {
     let name = node_name(node_number);
     let kubeconfig = layout.kubeconfig_of("kube-proxy");
+    let pods = network().pods;
     format!(
         "apiVersion: kubeproxy.config.k8s.io/v1alpha1
 kind: KubeProxyConfiguration
 mode: nftables
 clientConnection: {{kubeconfig: {}}}
 hostnameOverride: {name}
-clusterCIDR: {POD_CIDR}
+clusterCIDR: {pods}
 detectLocalMode: ClusterCIDR
 oomScoreAdj: 0
 conntrack: {{maxPerCore: 0, min: 0, tcpEstablishedTimeout: 0s, tcpCloseWaitTimeout: 0s}}
@@ -360,6 +381,7 @@ conf_dir = \"{cni_config_folder}\"
 /// The pod network of a node. The allocated addresses are recorded in the node's own /run, so a crash releases them.
 fn cni_config(node_number: usize) -> String {
     let subnet = node_pod_cidr(node_number);
+    let anywhere = network().anywhere;
     format!(
         r#"{{
   "cniVersion": "0.4.0",
@@ -370,7 +392,7 @@ fn cni_config(node_number: usize) -> String {
       "ipam": {{
         "type": "host-local", "dataDir": "/run/cni",
         "ranges": [[{{"subnet": "{subnet}"}}]],
-        "routes": [{{"dst": "0.0.0.0/0"}}]
+        "routes": [{{"dst": "{anywhere}"}}]
       }}
     }},
     {{"type": "portmap", "capabilities": {{"portMappings": true}}}}
@@ -392,7 +414,7 @@ pub fn apiserver_arguments(layout: &Layout, etcd_urls: &str, address: (&str, u16
         format!("--etcd-servers={etcd_urls}"),
         format!("--bind-address={host}"),
         format!("--secure-port={port}"),
-        format!("--advertise-address={CONTROL_PLANE_IP}"),
+        format!("--advertise-address={}", network().control_plane),
         pki_flag("tls-cert-file", "apiserver", "crt"),
         pki_flag("tls-private-key-file", "apiserver", "key"),
         pki_flag("client-ca-file", "ca", "crt"),
@@ -402,10 +424,7 @@ pub fn apiserver_arguments(layout: &Layout, etcd_urls: &str, address: (&str, u16
         pki_flag("service-account-key-file", "sa", "pub"),
         pki_flag("service-account-signing-key-file", "sa", "key"),
         "--service-account-issuer=https://kubernetes.default.svc".to_owned(),
-        format!(
-            "--service-cluster-ip-range={}",
-            crate::k8s::layout::SERVICE_CIDR
-        ),
+        format!("--service-cluster-ip-range={}", network().services),
         "--kubelet-preferred-address-types=InternalIP".to_owned(),
         "--authorization-mode=Node,RBAC".to_owned(),
         "--enable-admission-plugins=NodeRestriction".to_owned(),

@@ -5,7 +5,7 @@ use std::{
     collections::BTreeMap,
     fs,
     io::{Read, Write},
-    net::{SocketAddr, TcpStream},
+    net::TcpStream,
     path::Path,
     process::Command,
     thread,
@@ -16,11 +16,9 @@ use anyhow::{Context, Result, bail};
 
 use crate::k8s::{
     config,
-    layout::{
-        API_PORT, BLACKHOLE_GATEWAY, CONTROL_PLANE_IP, Instance, Layout, SERVICE_CIDR, bridge_link,
-        node_address, node_mac, node_name, node_pod_cidr,
-    },
+    layout::{API_PORT, Instance, Layout, bridge_link, node_mac, node_name},
     machine,
+    network::{control_plane_port, network, node_address, node_pod_cidr},
     process::{self, Daemons, POLL_INTERVAL, command, run},
 };
 
@@ -117,11 +115,14 @@ impl ControlPlane {
                 "link", "add", "cl0", "address", BRIDGE_MAC, "type", "bridge",
             ],
         )?;
-        let address = format!("{CONTROL_PLANE_IP}/24");
+        let address = format!("{}/{}", network().control_plane, network().prefix_length);
         run("ip", &["addr", "add", &address, "dev", "cl0"])?;
         run("ip", &["link", "set", "cl0", "up"])?;
         // Some components require a default route, although no traffic may leave.
-        run("ip", &["route", "add", "default", "via", BLACKHOLE_GATEWAY])?;
+        run(
+            "ip",
+            &["route", "add", "default", "via", network().blackhole],
+        )?;
         for number in 1..=self.instance.node_count {
             let pod_cidr = node_pod_cidr(number);
             let node = node_address(number);
@@ -238,7 +239,10 @@ impl ControlPlane {
     fn route_services(&self) -> Result<()> {
         if let Some((&number, _)) = self.node_init_pids.first_key_value() {
             let node = node_address(number);
-            run("ip", &["route", "replace", SERVICE_CIDR, "via", &node])?;
+            run(
+                "ip",
+                &["route", "replace", network().services, "via", &node],
+            )?;
         }
         Ok(())
     }
@@ -270,7 +274,7 @@ fn is_listening(address: &str) -> bool {
 /// Whether the readiness endpoint of CoreDNS responds with status 200.
 fn is_dns_ready() -> bool {
     let probe = || -> Result<bool> {
-        let address: SocketAddr = format!("{CONTROL_PLANE_IP}:8181").parse()?;
+        let address = control_plane_port(8181);
         let mut stream = TcpStream::connect_timeout(&address, DNS_TIMEOUT)?;
         stream.set_read_timeout(Some(DNS_TIMEOUT))?;
         stream.write_all(b"GET /ready HTTP/1.0\r\n\r\n")?;

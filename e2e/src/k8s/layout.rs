@@ -1,4 +1,4 @@
-//! The paths in a Kubernetes instance's folder, and the addresses of its components.
+//! The paths in a Kubernetes instance's folder, and the names of its components.
 
 use std::{
     fs,
@@ -10,16 +10,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::k8s::{cgroups, process};
 
-/// The address of the control plane.
-pub const CONTROL_PLANE_IP: &str = "10.99.0.1";
-/// The gateway of the default route. No host has this address, so external traffic is dropped.
-pub const BLACKHOLE_GATEWAY: &str = "10.99.0.254";
-/// The address range of Services.
-pub const SERVICE_CIDR: &str = "10.96.0.0/16";
-/// The address of the Service `kubernetes`.
-pub const API_SERVICE_ADDRESS: &str = "10.96.0.1";
-/// The address range of pods.
-pub const POD_CIDR: &str = "10.244.0.0/16";
 /// Where kube-apiserver listens.
 pub const API_PORT: u16 = 6443;
 /// The number of volumes on each node.
@@ -228,16 +218,6 @@ impl Layout {
 /// The name of node `number`.
 pub fn node_name(number: usize) -> String {
     format!("node-{number}")
-}
-
-/// The address of node `number`. Nodes begin at 10.99.0.11, clear of the control plane's address.
-pub fn node_address(number: usize) -> String {
-    format!("10.99.0.{}", 10 + number)
-}
-
-/// The address range of the pods on node `number`.
-pub fn node_pod_cidr(number: usize) -> String {
-    format!("10.244.{number}.0/24")
 }
 
 /// The node's MAC address, which ends in the bytes of its IP address. It survives a crash, so ARP tables stay valid.

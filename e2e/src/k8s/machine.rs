@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 
 use anyhow::{Context, Result};
 
-use crate::k8s::{layout::Layout, process::run};
+use crate::k8s::{layout::Layout, network::network, process::run};
 
 /// Folders with fixed paths that Kubernetes writes to. They get an overlay, so that nothing reaches the host.
 const OVERLAID_FOLDERS: [&str; 2] = ["/var", "/etc"];
@@ -36,7 +36,7 @@ pub fn isolate_as_machine(layout: &Layout, name: &str) -> Result<()> {
     let _ = fs::remove_file(resolv_conf);
     fs::copy(layout.path("resolv.conf"), resolv_conf)?;
     run("ip", &["link", "set", "lo", "up"])?;
-    enable_sysctl("net/ipv4/ip_forward")
+    enable_sysctl(network().forwarding_sysctl)
 }
 
 /// Mounts an in-memory overlay on `folder`.

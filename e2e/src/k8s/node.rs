@@ -12,8 +12,9 @@ use anyhow::{Context, Result};
 
 use crate::k8s::{
     config,
-    layout::{BLACKHOLE_GATEWAY, Layout, node_address, node_name, node_pod_cidr},
+    layout::{Layout, node_name},
     machine,
+    network::{network, node_address, node_pod_cidr},
     process::{self, Daemons, POLL_INTERVAL, command, run},
 };
 
@@ -30,7 +31,7 @@ pub fn run_node(root: &Path, number: usize) -> Result<()> {
     let node_count = layout.instance()?.node_count;
     machine::isolate_as_machine(&layout, &node_name(number))?;
     // Traffic between pods on the node's bridge must pass kube-proxy's rules.
-    machine::enable_sysctl("net/bridge/bridge-nf-call-iptables")?;
+    machine::enable_sysctl(network().bridge_filter_sysctl)?;
     machine::protect_host_sysctls()?;
     mount_kubelet_folders(&layout, number)?;
 
@@ -75,11 +76,14 @@ fn configure_network(number: usize, node_count: usize) -> Result<()> {
         Ok(devices.contains("eth0:").then_some(()))
     })?;
 
-    let address = format!("{}/24", node_address(number));
+    let address = format!("{}/{}", node_address(number), network().prefix_length);
     run("ip", &["addr", "add", &address, "dev", "eth0"])?;
     run("ip", &["link", "set", "eth0", "up"])?;
     // Some components require a default route.
-    run("ip", &["route", "add", "default", "via", BLACKHOLE_GATEWAY])?;
+    run(
+        "ip",
+        &["route", "add", "default", "via", network().blackhole],
+    )?;
     for other_node in (1..=node_count).filter(|&other_node| other_node != number) {
         run(
             "ip",

@@ -30,7 +30,10 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
         .env_clear()
         .env("PATH", SEARCH_PATH)
         .env("HOME", "/root")
-        .envs(std::env::vars_os().filter(|(name, _)| name == "CAIRN_SLOWDOWN"))
+        .envs(
+            std::env::vars_os()
+                .filter(|(name, _)| name == "CAIRN_SLOWDOWN" || name == "CAIRN_NETWORK"),
+        )
         .stdin(Stdio::null());
     command
 }
