@@ -19,7 +19,7 @@ spec:
   replicas: 3
   storage:
     # Size of each member's volume. It is expanded if its StorageClass allows that. Otherwise, and for a smaller size, members are replaced one by one.
-    size: 8Gi
+    size: 8704Mi
 
 # `helm test` writes a key through the client Service, reads it back and deletes it.
 test:

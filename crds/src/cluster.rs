@@ -503,7 +503,7 @@ fn peers_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct Storage {
-    /// Size of each member's volume. If the StorageClass allows expansion, volumes are expanded while members run. Otherwise, and for a smaller size, members are replaced one by one.
+    /// Size of each member's volume. If the StorageClass allows expansion, volumes are expanded while members run. Otherwise, and for a smaller size, members are replaced one by one. With the default, existing volumes of 8Gi stay as they are.
     #[serde(default = "default_storage_size")]
     #[schemars(extend("nullable" = false))]
     #[x_kube(validation = size_rule("size"))]
@@ -1162,8 +1162,11 @@ fn default_replicas() -> i32 {
     3
 }
 
+/// Four times the default quota, plus 512Mi.
+pub const DEFAULT_VOLUME_SIZE: &str = "8704Mi";
+
 fn default_storage_size() -> Quantity {
-    Quantity("8Gi".into())
+    Quantity(DEFAULT_VOLUME_SIZE.into())
 }
 
 fn default_on_scale_down() -> RetainPolicy {

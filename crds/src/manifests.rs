@@ -3,13 +3,21 @@
 use kube::CustomResourceExt;
 use serde_json::{Value, json};
 
-use crate::{EtcdBackup, EtcdCluster, EtcdRestore, EtcdRole, EtcdUser};
+use crate::{EtcdBackup, EtcdCluster, EtcdRestore, EtcdRole, EtcdUser, requests};
 
 /// Annotation with the schema's generation, an integer that grows with each change. The operator refuses to start if
 /// the installed CRD has a lower one, because the API server would drop fields that the operator relies on.
 pub const SCHEMA_ANNOTATION: &str = "cairn.dev/schema";
 /// The generation of the schema in this crate.
-pub const SCHEMA: u32 = 16;
+pub const SCHEMA: u32 = 17;
+/// Annotations that keep Argo CD and Flux from deleting a CRD, which would delete even protected clusters.
+const NO_PRUNING: [(&str, &str); 2] = [
+    (
+        "argocd.argoproj.io/sync-options",
+        "Prune=false,Delete=false",
+    ),
+    ("kustomize.toolkit.fluxcd.io/prune", "disabled"),
+];
 
 /// One CRD file: its name and its content.
 #[derive(Debug)]
@@ -55,12 +63,17 @@ fn manifest<K: CustomResourceExt>(
     let mut crd = K::crd();
     let annotations = crd.metadata.annotations.get_or_insert_default();
     annotations.insert(SCHEMA_ANNOTATION.into(), SCHEMA.to_string());
+    annotations.extend(NO_PRUNING.map(|(key, value)| (key.into(), value.into())));
     // Convert to JSON first, which sorts the keys. So their order does not depend on a library.
     let mut value = serde_json::to_value(&crd).map_err(|error| Unwritable(error.to_string()))?;
     let status = value
         .pointer_mut("/spec/versions/0/schema/openAPIV3Schema/properties/status")
         .ok_or_else(|| Unwritable("it has no status".into()))?;
     status["default"] = default_status;
+    if status["default"].get("phase").is_some() {
+        status["properties"]["conditions"] = requests::conditions_schema();
+        requests::add_conditions(&mut status["default"]);
+    }
     let body = serde_saphyr::to_string(&value).map_err(|error| Unwritable(error.to_string()))?;
     let yaml = format!("# Written by `cargo run -p crds --bin crdgen`; a test compares.\n{body}");
     Ok(Manifest { file, yaml })

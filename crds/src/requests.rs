@@ -4,8 +4,42 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 use crate::backup::{DURATION_PATTERN, Moment, OBJECT_NAME_PATTERN};
+
+/// Adds the conditions to the status of a request. Flux and Helm would take one without them for complete. They only
+/// repeat the phase, so they are no field of the types.
+pub fn add_conditions(status: &mut Value) {
+    let phase = status["phase"].as_str().unwrap_or_default();
+    let message = status["message"].as_str().unwrap_or_default();
+    let states = [
+        ("Ready", matches!(phase, "Completed" | "Expired")),
+        ("Stalled", phase == "Failed"),
+    ];
+    let conditions = states.map(|(name, is_true)| {
+        let state = if is_true { "True" } else { "False" };
+        json!({ "type": name, "status": state, "reason": phase, "message": message })
+    });
+    status["conditions"] = json!(conditions);
+}
+
+pub(crate) fn conditions_schema() -> Value {
+    let text = |description| json!({ "type": "string", "description": description });
+    json!({
+        "description": "Ready once it has completed, Stalled if it has failed.",
+        "type": "array",
+        "items": {
+            "type": "object",
+            "properties": {
+                "message": text("The message of the status."),
+                "reason": text("The phase."),
+                "status": text("True or False."),
+                "type": text("Ready or Stalled."),
+            },
+        },
+    })
+}
 
 /// A base: a copy of the whole database in the archive of a cluster. Create one to take a base now.
 #[derive(CustomResource, KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]

@@ -3,7 +3,9 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
-    cairn.dev/schema: "16"
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    cairn.dev/schema: "17"
+    kustomize.toolkit.fluxcd.io/prune: disabled
   name: etcdbackups.cairn.dev
 spec:
   group: cairn.dev
@@ -54,6 +56,15 @@ spec:
             type: object
           status:
             default:
+              conditions:
+              - message: ""
+                reason: Pending
+                status: "False"
+                type: Ready
+              - message: ""
+                reason: Pending
+                status: "False"
+                type: Stalled
               phase: Pending
             description: State of a base.
             nullable: true
@@ -67,6 +78,24 @@ spec:
                 format: date-time
                 nullable: true
                 type: string
+              conditions:
+                description: Ready once it has completed, Stalled if it has failed.
+                items:
+                  properties:
+                    message:
+                      description: The message of the status.
+                      type: string
+                    reason:
+                      description: The phase.
+                      type: string
+                    status:
+                      description: True or False.
+                      type: string
+                    type:
+                      description: Ready or Stalled.
+                      type: string
+                  type: object
+                type: array
               history:
                 description: ID of its history in the archive.
                 nullable: true

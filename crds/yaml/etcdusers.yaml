@@ -3,7 +3,9 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
-    cairn.dev/schema: "16"
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    cairn.dev/schema: "17"
+    kustomize.toolkit.fluxcd.io/prune: disabled
   name: etcdusers.cairn.dev
 spec:
   group: cairn.dev

@@ -60,12 +60,13 @@ pub async fn observe<E: Etcd>(
     failure: Option<Failure>,
 ) -> Result<Option<Observed>, Error> {
     let api: Api<EtcdCluster> = Api::namespaced(client.clone(), namespace);
-    let Some(cluster) = read("read the EtcdCluster", api.get_opt(name)).await? else {
+    let Some(mut cluster) = read("read the EtcdCluster", api.get_opt(name)).await? else {
         return Ok(None);
     };
 
     let (objects, non_member_pods) = objects::list_objects(client, &cluster).await?;
     let names = objects.names(&cluster);
+    objects.keep_former_default_size(&mut cluster, &names);
     let restart: Option<String> = annotation(&cluster.metadata, names::RESTART)
         .map(|text| text.chars().take(MAX_RESTART_CHARS).collect());
     // `version` and `requests` are placeholders until the cluster's objects have been read.

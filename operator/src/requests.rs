@@ -1,8 +1,11 @@
 //! Watches the requests for backups and restores: EtcdBackups and EtcdRestores. The reconciliation of their cluster
 //! executes them. A request whose cluster is missing or has no `spec.backup` is refused here instead.
 
+use std::time::Duration;
+
 use crds::EtcdCluster;
 use futures::{Stream, StreamExt};
+use jiff::Timestamp;
 use kube::{
     Api, Client, ResourceExt,
     core::DeserializeGuard,
@@ -11,7 +14,10 @@ use kube::{
 use planner::backup::{NO_BACKUP_MESSAGE, Request};
 use tracing::warn;
 
-use crate::{Error, act::api::write_status, lease::LeaseDeadline, observe::read};
+use crate::{Error, act::api::write_request_status, lease::LeaseDeadline, observe::read};
+
+/// Helm and Flux create kinds in the order of the alphabet, so an EtcdBackup comes a moment before its cluster.
+const CLUSTER_GRACE: Duration = Duration::from_secs(5);
 
 /// Yields the cluster of each request that changes. This watch has its own backoff. If it shared the controller's, a
 /// missing CRD would delay the events of all other kinds.
@@ -50,7 +56,15 @@ async fn fail_if_cluster_has_no_backup<K: Request>(
 ) -> Result<(), Error> {
     let api: Api<EtcdCluster> =
         Api::namespaced(client.clone(), &request.namespace().unwrap_or_default());
-    let failed_request = match read("read the EtcdCluster", api.get_opt(request.cluster())).await? {
+    let mut cluster = read("read the EtcdCluster", api.get_opt(request.cluster())).await?;
+    if cluster.is_none()
+        && let Some(created) = request.creation_timestamp()
+    {
+        let age = Timestamp::now().duration_since(created.0).unsigned_abs();
+        tokio::time::sleep(CLUSTER_GRACE.saturating_sub(age)).await;
+        cluster = read("read the EtcdCluster", api.get_opt(request.cluster())).await?;
+    }
+    let failed_request = match cluster {
         None => request.with_failure(&format!(
             "there is no EtcdCluster {} in this namespace",
             request.cluster()
@@ -58,7 +72,7 @@ async fn fail_if_cluster_has_no_backup<K: Request>(
         Some(cluster) if cluster.spec.backup.is_none() => request.with_failure(NO_BACKUP_MESSAGE),
         Some(_) => return Ok(()),
     };
-    write_status(client, lease_deadline, &*failed_request)
+    write_request_status(client, lease_deadline, &*failed_request)
         .await
         .map(drop)
 }

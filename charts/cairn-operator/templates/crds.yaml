@@ -4,6 +4,8 @@
 {{- $annotations := $crd.metadata.annotations | default dict }}
 {{- if $.Values.crds.keep }}
 {{- $_ := set $annotations "helm.sh/resource-policy" "keep" }}
+{{- else }}
+{{- $annotations = pick $annotations "cairn.dev/schema" }}
 {{- end }}
 {{- $_ := set $crd.metadata "annotations" $annotations }}
 {{- $_ := set $crd.metadata "labels" (include "cairn-operator.labels" $ | fromYaml) }}

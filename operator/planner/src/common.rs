@@ -4,11 +4,11 @@
 //! of the spec, each object is patched. An annotation lists the keys that came from the spec, and only those are
 //! removed when the spec drops them. Pods get them from their templates.
 //!
-//! PVCs and Secrets also get the annotations that keep Argo CD from deleting them.
+//! Objects also get the annotations that keep Argo CD from deleting them.
 
 use std::collections::BTreeMap;
 
-use crds::EtcdClusterSpec;
+use crds::{EtcdCluster, EtcdClusterSpec};
 use k8s_openapi::{
     Resource,
     api::{
@@ -26,13 +26,11 @@ use crate::names::{COMMON_KEYS_ANNOTATION, COMPONENT, NAMESPACE_ANNOTATION, Name
 
 type LabelsOrAnnotations = BTreeMap<String, String>;
 
+pub(crate) const SYNC_OPTIONS: &str = "argocd.argoproj.io/sync-options";
 /// With tracking by label, Argo CD takes an object that has the label `app.kubernetes.io/instance` and no owner for one
 /// that was removed from Git.
 const ARGO_OPTIONS: [(&str, &[&str]); 2] = [
-    (
-        "argocd.argoproj.io/sync-options",
-        &["Prune=false", "Delete=false"],
-    ),
+    (SYNC_OPTIONS, &["Prune=false", "Delete=false"]),
     ("argocd.argoproj.io/compare-options", &["IgnoreExtraneous"]),
 ];
 
@@ -41,6 +39,8 @@ const ARGO_OPTIONS: [(&str, &[&str]); 2] = [
 pub enum Kind {
     /// A bootstrap record or a CA bundle.
     ConfigMap,
+    /// The cluster itself.
+    EtcdCluster,
     /// The NetworkPolicy of the members or of the archiver.
     NetworkPolicy,
     /// A PVC of a member or of the archive.
@@ -60,6 +60,7 @@ impl Kind {
     pub fn name(self) -> &'static str {
         match self {
             Self::ConfigMap => ConfigMap::KIND,
+            Self::EtcdCluster => "EtcdCluster",
             Self::NetworkPolicy => NetworkPolicy::KIND,
             Self::PersistentVolumeClaim => PersistentVolumeClaim::KIND,
             Self::PodDisruptionBudget => PodDisruptionBudget::KIND,
@@ -73,6 +74,7 @@ impl Kind {
     pub fn resource(self) -> ApiResource {
         match self {
             Self::ConfigMap => ApiResource::erase::<ConfigMap>(&()),
+            Self::EtcdCluster => ApiResource::erase::<EtcdCluster>(&()),
             Self::NetworkPolicy => ApiResource::erase::<NetworkPolicy>(&()),
             Self::PersistentVolumeClaim => ApiResource::erase::<PersistentVolumeClaim>(&()),
             Self::PodDisruptionBudget => ApiResource::erase::<PodDisruptionBudget>(&()),
@@ -83,7 +85,7 @@ impl Kind {
     }
 }
 
-/// An object whose common labels or annotations differ from the spec.
+/// An object whose labels, annotations or owners are out of date.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Relabel {
     /// Its kind.
@@ -126,7 +128,7 @@ impl Common {
     /// Like [`Self::of`], with the operator's annotations for this kind of object.
     pub fn of_kind(spec: &EtcdClusterSpec, names: &Names, kind: &str) -> Self {
         Self {
-            is_protected: is_protected(kind),
+            is_protected: is_protected(spec, kind),
             namespace: (kind == PersistentVolumeClaim::KIND).then(|| names.namespace.clone()),
             ..Self::of(spec, names)
         }
@@ -137,15 +139,7 @@ impl Common {
         let options = ARGO_OPTIONS
             .iter()
             .filter(|_| self.is_protected)
-            .map(|(key, needed)| {
-                let mut options: Vec<&str> = others
-                    .get(*key)
-                    .into_iter()
-                    .flat_map(|list| list.split(','))
-                    .collect();
-                options.retain(|option| !needed.contains(&option.trim()));
-                ((*key).to_owned(), [&options, *needed].concat().join(","))
-            });
+            .map(|(key, needed)| ((*key).to_owned(), add_options(others.get(*key), needed)));
         let namespace = self
             .namespace
             .clone()
@@ -235,8 +229,28 @@ impl Common {
     }
 }
 
-fn is_protected(kind: &str) -> bool {
-    [PersistentVolumeClaim::KIND, Secret::KIND].contains(&kind)
+/// Adds options of Argo CD to the list in an annotation.
+pub(crate) fn add_options(list: Option<&String>, needed: &[&str]) -> String {
+    let mut options: Vec<&str> = list.into_iter().flat_map(|list| list.split(',')).collect();
+    options.retain(|option| !needed.contains(&option.trim()));
+    [&options, needed].concat().join(",")
+}
+
+/// All that members need: it has no owner between the restore of a namespace and the adoption.
+fn is_protected(spec: &EtcdClusterSpec, kind: &str) -> bool {
+    match kind {
+        // The annotations of the spec are applied as they are.
+        Service::KIND => !ARGO_OPTIONS
+            .iter()
+            .any(|(key, _)| spec.services.client.annotations.contains_key(*key)),
+        ConfigMap::KIND
+        | NetworkPolicy::KIND
+        | PersistentVolumeClaim::KIND
+        | PodDisruptionBudget::KIND
+        | Secret::KIND
+        | StatefulSet::KIND => true,
+        _ => false,
+    }
 }
 
 /// Whether an object may need a patch. Most clusters have no common labels, so this check avoids most allocations.
@@ -244,10 +258,15 @@ pub fn is_affected(spec: &EtcdClusterSpec, kind: Kind, metadata: &ObjectMeta) ->
     let annotations = metadata.annotations.as_ref();
     let has_key_list =
         annotations.is_some_and(|annotations| annotations.contains_key(COMMON_KEYS_ANNOTATION));
+    let has_options = ARGO_OPTIONS.iter().all(|(key, needed)| {
+        let list = annotations.and_then(|annotations| annotations.get(*key));
+        list.is_some_and(|list| needed.iter().all(|option| list.contains(option)))
+    });
     !spec.common_labels.is_empty()
         || !spec.common_annotations.is_empty()
         || has_key_list
-        || is_protected(kind.name())
+        || !has_options
+        || kind == Kind::PersistentVolumeClaim
 }
 
 /// The entries of a merge patch: the desired values that `actual` lacks, and `None` for each of `old_keys` to remove.

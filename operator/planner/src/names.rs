@@ -75,7 +75,9 @@ pub const ADOPT: &str = "cairn.dev/adopt";
 pub const NAMESPACE_ANNOTATION: &str = "cairn.dev/namespace";
 /// Annotation of an EtcdBackup or EtcdRestore: its UID. On a copy, that of the original.
 pub const REQUEST_UID: &str = "cairn.dev/request-uid";
-/// Annotation of an EtcdCluster: comma-separated hashes of its completed EtcdRestores.
+/// Annotation of an EtcdCluster whose members have started: its name. So a copy with another name is a new cluster.
+pub const HAS_DATA: &str = "cairn.dev/has-data";
+/// Annotation of an EtcdCluster and its PVCs: comma-separated hashes of its completed EtcdRestores.
 pub const COMPLETED_RESTORES: &str = "cairn.dev/completed-restores";
 /// Annotation of an adopted PVC: the cluster UID that is recorded in its data.
 pub const IDENTITY_ANNOTATION: &str = "cairn.dev/identity";

@@ -43,6 +43,7 @@ mod repair;
 pub mod report;
 mod restore;
 mod retention;
+mod returned;
 mod roll;
 mod scale_in;
 mod shared_objects;
@@ -103,6 +104,7 @@ use self::{
 };
 
 pub use self::{
+    copies::merge_completed_restores,
     create::new_record,
     facts::{Facts, quorum},
     leave::departing_members,
@@ -182,6 +184,8 @@ pub const RULES: &[Rule] = &[
         "SwitchToRestoredMember",
         WithStatus(switch_to_restored_member),
     ),
+    // The member list of an older backup must remove no member.
+    Rule::new("ReportOlderData", ReadOnly(returned::report_older_data)),
     // A promoted standby has a new cluster ID, which its PVCs must get before the next rule compares them.
     Rule::new(
         "AdoptPromotedCluster",
@@ -384,7 +388,6 @@ fn record_known_state(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
     if status.tls.is_some() || is_tls_mode_known(facts) {
         status.tls = Some(tls_status(facts));
     }
-    status.completed_restores = copies::stored_list(facts).cloned();
     record_recovery_state(facts, status);
     record_halt(facts, status);
     site::record_role(facts, status);
@@ -455,7 +458,7 @@ fn suspend_reconciliation(facts: &Facts<'_>) -> Option<Verdict> {
         ConditionReason::new(reason, message)
     });
     let suspended = Verdict::without_reason(Step::Rest);
-    Some(with_renewal(
+    Some(with_urgent_step(
         facts,
         Verdict {
             stalled: problem_with_hint,
@@ -466,15 +469,24 @@ fn suspend_reconciliation(facts: &Facts<'_>) -> Option<Verdict> {
 
 /// Handles objects that have a name which the cluster needs. Certificates are still renewed meanwhile.
 fn resolve_name_conflicts(facts: &Facts<'_>) -> Option<Verdict> {
-    resolve_conflicts(facts).map(|verdict| with_renewal(facts, verdict))
+    let Some(mut verdict) = resolve_conflicts(facts) else {
+        return origin::await_volumes(facts);
+    };
+    verdict.step = returned::isolation_step(facts).unwrap_or(verdict.step);
+    Some(with_urgent_step(facts, verdict))
 }
 
 /// Replaces the verdict's step with a certificate renewal, if one is due. A cluster that the operator otherwise leaves
-/// alone needs this, because its certificates would expire.
-fn with_renewal(facts: &Facts<'_>, verdict: Verdict) -> Verdict {
+/// alone needs this, because its certificates would expire. It also needs the budget that protects deleted volumes.
+fn with_urgent_step(facts: &Facts<'_>, verdict: Verdict) -> Verdict {
     let renewal_step = renew_certificates(facts).filter(|_| is_tls_mode_known(facts));
+    let budget_step = storage::terminating_volumes(facts).and_then(|_| {
+        deferred::first_not_deferred(facts, disruption_budget::budget_step(facts).into_iter())
+    });
     Verdict {
-        step: renewal_step.map_or(verdict.step, Step::Certificates),
+        step: budget_step
+            .or(renewal_step.map(Step::Certificates))
+            .unwrap_or(verdict.step),
         ..verdict
     }
 }

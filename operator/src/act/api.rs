@@ -2,6 +2,7 @@
 
 use std::{fmt::Debug, future::Future, time::Duration};
 
+use crds::requests::add_conditions;
 use k8s_openapi::api::core::v1::Pod;
 use kube::{
     Api, Client, Resource, ResourceExt,
@@ -9,6 +10,7 @@ use kube::{
     core::NamespaceResourceScope,
 };
 use planner::{
+    backup::Request,
     common::Common,
     desired::has_desired_fields,
     metadata::ObjectVersion,
@@ -74,11 +76,31 @@ pub(crate) async fn write_status<K: Namespaced>(
     lease_deadline: &LeaseDeadline,
     object: &K,
 ) -> Result<Outcome, Error> {
+    replace_status(client, lease_deadline, object, json!(object)).await
+}
+
+/// Like [`write_status`], with the conditions that follow from the request's phase.
+pub(crate) async fn write_request_status<K: Request>(
+    client: &Client,
+    lease_deadline: &LeaseDeadline,
+    request: &K,
+) -> Result<Outcome, Error> {
+    let mut body = json!(request);
+    add_conditions(&mut body["status"]);
+    replace_status(client, lease_deadline, request, body).await
+}
+
+async fn replace_status<K: Namespaced>(
+    client: &Client,
+    lease_deadline: &LeaseDeadline,
+    object: &K,
+    body: Value,
+) -> Result<Outcome, Error> {
     let action = "write the status";
     let api: Api<K> = Api::namespaced(client.clone(), &object.namespace().unwrap_or_default());
     let write = async {
         let written = api
-            .replace_status(&object.name_any(), &post_params(), object)
+            .replace_subresource("status", &object.name_any(), &post_params(), &body)
             .await;
         written.map_err(api_error(action))
     };
@@ -189,7 +211,7 @@ impl<E: Etcd> Executor<'_, E> {
         let parameters = post_params();
         let name = object.name_any();
         let mut object = object.clone();
-        Common::of(&observed.spec, &observed.names).add_to(object.meta_mut());
+        Common::of_kind(&observed.spec, &observed.names, &K::kind(&())).add_to(object.meta_mut());
         let write = async {
             let written = api.replace(&name, &parameters, &object).await;
             written.map_err(api_error(action))

@@ -23,7 +23,7 @@ use crate::{Error, etcd::Etcd};
 
 use super::{
     Executor, Outcome,
-    api::{Namespaced, with_preconditions, write_status},
+    api::{Namespaced, with_preconditions, write_request_status},
 };
 
 impl<E: Etcd> Executor<'_, E> {
@@ -117,10 +117,10 @@ impl<E: Etcd> Executor<'_, E> {
             }
             Step::ListRestores(list) => self.list_restores(observed, list).await,
             Step::ReportBackup(backup) => {
-                write_status(self.client, self.lease_deadline, &**backup).await
+                write_request_status(self.client, self.lease_deadline, &**backup).await
             }
             Step::ReportRestore(restore) => {
-                write_status(self.client, self.lease_deadline, &**restore).await
+                write_request_status(self.client, self.lease_deadline, &**restore).await
             }
             Step::BeginRestore(member, progress) => {
                 let mut pvc = desired.data_pvc(*member)?;

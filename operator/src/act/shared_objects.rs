@@ -5,12 +5,7 @@ use kube::{
     Api,
     api::{DynamicObject, Patch},
 };
-use planner::{
-    common::{Common, Relabel},
-    desired::Desired,
-    observed::Observed,
-    plan::SharedStep,
-};
+use planner::{common::Relabel, desired::Desired, observed::Observed, plan::SharedStep};
 use serde_json::{Value, json};
 
 use crate::{Error, etcd::Etcd};
@@ -100,13 +95,22 @@ impl<E: Etcd> Executor<'_, E> {
         let stored = within_lease(self.lease_deadline, &action, request).await?;
 
         // An admission webhook may have reverted the patch. Without this check, the step would be repeated forever.
-        let common = Common::of_object(&observed.spec, &observed.names, *kind, name);
-        if common.patch_for(&stored.metadata).is_some() {
+        if !is_applied(&patch["metadata"], &json!(stored.metadata)) {
             return Err(Error::ChangeReverted {
                 kind: kind.name().to_owned(),
                 name: name.clone(),
             });
         }
         Ok(Outcome::Done)
+    }
+}
+
+/// Whether a merge patch would change nothing.
+fn is_applied(patch: &Value, stored: &Value) -> bool {
+    match patch {
+        Value::Object(fields) => fields
+            .iter()
+            .all(|(key, value)| is_applied(value, &stored[key])),
+        value => value == stored,
     }
 }

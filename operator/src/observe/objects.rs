@@ -1,6 +1,8 @@
 //! Lists the objects with a cluster's label, and records them in [`Observed`]. An object that has a name the cluster
 //! needs but does not belong to it is recorded in `Observed::foreign`.
 
+mod lasting;
+
 use crds::{EtcdCluster, status::TlsStatus};
 use k8s_openapi::{
     api::{
@@ -85,6 +87,7 @@ impl Objects {
     pub fn record(&self, desired: &Desired<'_>, observed: &mut Observed) -> Result<(), Error> {
         let names = desired.names;
         self.check_metadata(desired, observed);
+        self.record_lasting_state(desired, observed);
         self.infer_settings(names, observed);
         self.record_members(names, observed);
         for service in &self.services {
@@ -130,9 +133,6 @@ impl Objects {
 
     /// An adopted object that has yet to get its owner. For PVCs, `spec.storage.retain` decides.
     pub fn orphan<'a>(&'a self, names: &'a Names) -> Option<(Kind, &'a ObjectMeta)> {
-        if names.label_uid == names.uid {
-            return None;
-        }
         self.managed(names).find(|(kind, metadata)| {
             *kind != Kind::PersistentVolumeClaim
                 && metadata.deletion_timestamp.is_none()
@@ -218,7 +218,7 @@ impl Objects {
     /// Records the objects of the members, and the certificates.
     fn record_members(&self, names: &Names, observed: &mut Observed) {
         for secret in &self.secrets {
-            if observed.is_owned("Secret", &secret.metadata) {
+            if self.owns_secret(secret, observed) {
                 observed.pki.record_secret(names, secret);
             }
         }

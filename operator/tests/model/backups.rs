@@ -1154,10 +1154,28 @@ fn an_upgrade_waits_for_its_backup() {
     assert_eq!(running_version(&world_while_blocked), "0.1.0");
     assert_eq!(world_while_blocked.archive.bases.len(), 1);
 
-    let retry_step = Action::ChangeWorld(retry).then_wait_for(Expect::Ready);
-    let upgraded = world_after(&[blocked_upgrade, vec![retry_step]].concat());
-    assert_eq!(running_version(&upgraded), "0.2.0");
-    assert_eq!(upgraded.archive.bases.len(), 2);
+    // One that a tool has restored is of an earlier upgrade.
+    let mark_as_copy: fn(&mut World) = |world| {
+        world.archive.is_full = false;
+        world
+            .store
+            .change("etcdbackups", NAMESPACE, "db-before-upgrade-2", |backup| {
+                backup["metadata"]["labels"]["velero.io/restore-name"] = json!("monday")
+            });
+    };
+    for change in [retry, mark_as_copy] {
+        let step = Action::ChangeWorld(change).then_wait_for(Expect::Ready);
+        let upgraded = world_after(&[blocked_upgrade.clone(), vec![step]].concat());
+        assert_eq!(running_version(&upgraded), "0.2.0");
+        assert_eq!(upgraded.archive.bases.len(), 2);
+    }
+
+    let neglect = vec![
+        Action::ChangeWorld(|world| world.skip_days(1))
+            .then_wait_for(Expect::Stalled("NoProgress")),
+        Action::ChangeWorld(retry).then_wait_for(Expect::Ready),
+    ];
+    run_scenario(&[blocked_upgrade, neglect].concat());
 }
 
 #[test]

@@ -1,7 +1,10 @@
 //! Whatever another tool does to the objects, no data is lost, and a one-time request runs once.
 
-use crds::{cluster::RepairMode, status::condition};
-use planner::names::{ADOPT, COMPLETED_RESTORES, NAMESPACE_ANNOTATION, RECOVER};
+use crds::{
+    cluster::{DEFAULT_VOLUME_SIZE, RepairMode},
+    status::condition,
+};
+use planner::names::{ADOPT, COMPLETED_RESTORES, HAS_DATA, NAMESPACE_ANNOTATION, RECOVER};
 use serde_json::{Value, json};
 
 use crate::model::{
@@ -224,4 +227,114 @@ fn wait_for_an_object_that_never_goes_needs_action() {
         Action::ReconcileTimes(2 * PASSES_IN_5_MINUTES)
             .then_wait_for(Expect::Stalled("NoProgress")),
     ]);
+}
+
+#[test]
+fn recreated_cluster_repeats_no_restore() {
+    let spec = backup_spec_with_replicas(1);
+    let steps = vec![
+        REQUEST_RESTORE.then_wait_for(RESTORE_COMPLETED),
+        WAIT_UNTIL_SETTLED,
+        Action::ChangeWorld(|world| {
+            world
+                .store
+                .objects
+                .retain(|(plural, ..), _| plural != "etcdrestores")
+        })
+        .then_continue(),
+        Action::RecreateCluster(spec.clone()).then_wait_for(Expect::Stalled("AdoptionRequired")),
+        Action::ChangeWorld(annotate_to_adopt_pvcs).then_wait_for(BACKUP_IS_HEALTHY),
+        Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_continue(),
+        REQUEST_RESTORE.then_wait_for(RESTORE_FAILED),
+    ];
+    let sim = run_scenario(&scenario_with_backups(spec, steps));
+    let world = sim.world.lock();
+    assert_eq!(world.archive.restores, 1);
+    let stalled = &world.store.list_objects("etcdrestores")[0]["status"]["conditions"][1];
+    assert_eq!([&stalled["type"], &stalled["status"]], ["Stalled", "True"]);
+}
+
+#[test]
+fn copy_without_volumes_starts_empty_only_on_request() {
+    let import_only_cluster = Action::ChangeWorld(|world| {
+        let cluster = world
+            .export()
+            .into_iter()
+            .find(|(plural, _)| plural == "etcdclusters");
+        world.import(cluster.unwrap());
+    });
+    run_scenario(&vec![
+        create_cluster_with_replicas(1),
+        import_only_cluster.then_wait_for(Expect::Stalled("VolumesMissing")),
+        Action::RemoveAnnotation(HAS_DATA).then_wait_for(Expect::Ready),
+    ]);
+}
+
+#[test]
+fn service_that_is_restored_alone_is_owned_again() {
+    let restore = Action::ChangeWorld(|world| {
+        let service = world
+            .store
+            .get("services", NAMESPACE, "db-client")
+            .unwrap()
+            .as_ref()
+            .clone();
+        world.store.remove("services", "db-client");
+        world.import(("services".into(), service));
+    });
+    let sim = run_scenario(&vec![
+        create_cluster_with_replicas(1),
+        restore.then_wait_for(Expect::Ready),
+    ]);
+    let services = sim.world.lock().store.list_objects("services");
+    assert!(
+        services
+            .iter()
+            .all(|service| service["metadata"]["ownerReferences"][0]["name"] == "db")
+    );
+}
+
+#[test]
+fn pod_with_the_last_copy_cannot_be_evicted() {
+    run_scenario(&vec![
+        create_cluster_with_replicas(1),
+        Action::EditSpec(|spec| spec.paused = true).then_continue(),
+        Action::DeletePvc("db-0").then_continue(),
+        Action::ReconcileTimes(PASSES_TO_REACT)
+            .then_wait_for(Expect::Stalled("VolumesTerminating")),
+        Action::ChangeWorld(|world| assert_eq!(world.evict("db-0-0", &json!({})).0, 429))
+            .then_continue(),
+        Action::EditSpec(|spec| spec.paused = false).then_wait_for(Expect::Ready),
+    ]);
+}
+
+#[test]
+fn volumes_that_are_deleted_before_the_adoption_are_reported_and_saved() {
+    let scenario = vec![
+        create_cluster_with_replicas(1),
+        Action::ChangeWorld(World::orphan_and_recreate).then_wait_for(CONFLICT),
+        Action::DeletePvc("db-0").then_wait_for(Expect::Stalled("VolumesTerminating")),
+        ADOPT_OBJECTS.then_wait_for(Expect::Ready),
+    ];
+    assert_eq!(member_names_after(&scenario), ["db-1"]);
+}
+
+#[test]
+fn new_default_size_is_only_for_new_clusters() {
+    let mut scenario = vec![create_cluster_with_replicas(3)];
+    let pods = pod_uids_after(&scenario);
+    scenario.push(
+        Action::EditSpec(|spec| spec.storage.size.0 = DEFAULT_VOLUME_SIZE.into())
+            .then_wait_for(Expect::Ready),
+    );
+    assert_eq!(pod_uids_after(&scenario), pods);
+
+    let sim = run_scenario(&vec![
+        Action::CreateCluster(Box::default()).then_wait_for(Expect::Ready),
+    ]);
+    let pvc = sim.world.lock().store.pvc("db-2").unwrap().clone();
+    assert_eq!(
+        pvc["spec"]["resources"]["requests"]["storage"],
+        format!("{}Mi", 4 * 2048 + 512)
+    );
 }

@@ -271,6 +271,7 @@ pub fn spec_with_replicas(replicas: i32) -> Box<EtcdClusterSpec> {
         ..EtcdClusterSpec::default()
     };
     spec.tls.enabled = Some(false);
+    spec.storage.size.0 = "8Gi".into();
     Box::new(spec)
 }
 
@@ -294,7 +295,5 @@ pub fn annotate_to_adopt_pvcs(world: &mut World) {
         .find(|uid| *uid != new_uid)
         .unwrap();
 
-    // An adopted cluster with TLS gets new CAs, which the invariant on the number of CAs must allow.
-    world.ca_history.extra_cas_allowed += 1;
     world.edit_cluster(|cluster| cluster["metadata"]["annotations"][names::ADOPT] = old_uid);
 }

@@ -2,6 +2,8 @@
 //! operator is killed at random calls. Then the events stop, and the cluster must converge to its spec. The invariants
 //! are checked at each tick.
 
+mod tools;
+
 use std::{env, thread};
 
 use parking_lot::Mutex;
@@ -234,8 +236,14 @@ fn play_random_run(seed: u64) -> Result<(), String> {
 
 #[test]
 fn random_event_sequences_converge() {
+    play_seeds(
+        number_from_env("CAIRN_LIVES", DEFAULT_RUNS),
+        play_random_run,
+    );
+}
+
+fn play_seeds(runs: u64, play: fn(u64) -> Result<(), String>) {
     let seed = number_from_env("CAIRN_SEED", 0);
-    let runs = number_from_env("CAIRN_LIVES", DEFAULT_RUNS);
     let end_seed = seed + runs;
 
     // With many runs this test outlasts all others, so it uses all processors.
@@ -246,7 +254,7 @@ fn random_event_sequences_converge() {
             let failed = &failed;
             scope.spawn(move || {
                 for seed in (first_seed..end_seed).step_by(processors) {
-                    if let Err(report) = play_random_run(seed) {
+                    if let Err(report) = play(seed) {
                         println!("CAIRN_SEED={seed} CAIRN_LIVES=1: {report}");
                         failed.lock().push(seed);
                     }
@@ -257,5 +265,5 @@ fn random_event_sequences_converge() {
 
     let failed = failed.into_inner();
     assert!(failed.is_empty(), "these seeds failed: {failed:?}");
-    println!("{runs} runs of {EVENTS_PER_RUN} events");
+    println!("{runs} runs");
 }

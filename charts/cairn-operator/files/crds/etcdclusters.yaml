@@ -3,7 +3,9 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
-    cairn.dev/schema: "16"
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    cairn.dev/schema: "17"
+    kustomize.toolkit.fluxcd.io/prune: disabled
   name: etcdclusters.cairn.dev
 spec:
   group: cairn.dev
@@ -3882,7 +3884,7 @@ spec:
                     onDelete: Retain
                     onReplace: 24h
                     onScaleDown: Delete
-                  size: 8Gi
+                  size: 8704Mi
                 description: Volumes of the members.
                 properties:
                   retain:
@@ -3918,11 +3920,11 @@ spec:
                         type: string
                     type: object
                   size:
-                    default: 8Gi
+                    default: 8704Mi
                     description: >-
                       Size of each member's volume. If the StorageClass allows expansion, volumes are
                       expanded while members run. Otherwise, and for a smaller size, members are
-                      replaced one by one.
+                      replaced one by one. With the default, existing volumes of 8Gi stay as they are.
                     nullable: false
                     x-kubernetes-int-or-string: true
                     x-kubernetes-validations:

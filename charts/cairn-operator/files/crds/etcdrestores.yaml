@@ -3,7 +3,9 @@ apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
-    cairn.dev/schema: "16"
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    cairn.dev/schema: "17"
+    kustomize.toolkit.fluxcd.io/prune: disabled
   name: etcdrestores.cairn.dev
 spec:
   group: cairn.dev
@@ -217,10 +219,37 @@ spec:
               rule: "!has(self.undo) || !(has(self.to) || has(self.backup))"
           status:
             default:
+              conditions:
+              - message: ""
+                reason: Pending
+                status: "False"
+                type: Ready
+              - message: ""
+                reason: Pending
+                status: "False"
+                type: Stalled
               phase: Pending
             description: State of a restore.
             nullable: true
             properties:
+              conditions:
+                description: Ready once it has completed, Stalled if it has failed.
+                items:
+                  properties:
+                    message:
+                      description: The message of the status.
+                      type: string
+                    reason:
+                      description: The phase.
+                      type: string
+                    status:
+                      description: True or False.
+                      type: string
+                    type:
+                      description: Ready or Stalled.
+                      type: string
+                  type: object
+                type: array
               member:
                 description: The first member of the restored cluster.
                 nullable: true

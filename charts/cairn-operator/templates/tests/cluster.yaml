@@ -18,6 +18,11 @@ spec:
     pullSecrets:
       {{- . | nindent 6 }}
   {{- end }}
+  {{- if not .Values.runAsUser }}
+  pod:
+    securityContext:
+      {{- include "cairn-operator.podSecurity" . | nindent 6 }}
+  {{- end }}
   tls:
     enabled: true
   storage:

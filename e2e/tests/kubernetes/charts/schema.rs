@@ -225,7 +225,7 @@ async fn check_spec_validation(client: &Client, dry_run: &str) {
     // Null means the default, not 0 bytes.
     let null_size = json!({ "storage": { "size": null } });
     let accepted = call_api(client, Method::POST, dry_run, &cluster("new", &null_size)).await;
-    assert_eq!(accepted.unwrap()["spec"]["storage"]["size"], "8Gi");
+    assert_eq!(accepted.unwrap()["spec"]["storage"]["size"], "8704Mi");
 }
 
 /// A protected cluster can be deleted once its namespace is terminating. That must hold for any user, because the

@@ -14,6 +14,7 @@ use kube::ResourceExt;
 use serde_json::{Value, json};
 
 use crate::{
+    common::{SYNC_OPTIONS, add_options},
     migration::pod_names_slice,
     names::{CLIENT_PORT, CLUSTER, MIGRATE_TO, Names, SERVING_LABEL},
 };
@@ -27,7 +28,7 @@ const CLIENT_PORT_NAME: &str = "client";
 /// Annotations that keep Helm, Argo CD and Flux from deleting a Service when its chart is switched off.
 const KEEP_ANNOTATIONS: [(&str, &str); 3] = [
     ("helm.sh/resource-policy", "keep"),
-    ("argocd.argoproj.io/sync-options", "Prune=false"),
+    (SYNC_OPTIONS, "Prune=false"),
     ("kustomize.toolkit.fluxcd.io/prune", "disabled"),
 ];
 
@@ -88,7 +89,9 @@ pub fn move_patch(names: &Names, service: &Service, recorded: &SourceService) ->
         .collect();
     selector_patch.extend(selector.into_iter().map(|(key, value)| (key, Some(value))));
     let is_new = |(key, _): &(&str, &str)| !service.annotations().contains_key(*key);
-    let annotations: BTreeMap<_, _> = KEEP_ANNOTATIONS.into_iter().filter(is_new).collect();
+    let mut annotations: BTreeMap<_, _> = KEEP_ANNOTATIONS.into_iter().filter(is_new).collect();
+    let options = add_options(service.annotations().get(SYNC_OPTIONS), &["Prune=false"]);
+    annotations.insert(SYNC_OPTIONS, &options);
     Some(json!({
         "metadata": {
             "resourceVersion": service.resource_version(),

@@ -51,7 +51,7 @@ impl ObservedMember {
     }
 
     /// Whether a PVC of it is deleted, and exists only as long as its pod.
-    pub(crate) fn holds_deleted_volume(&self) -> bool {
+    pub fn holds_deleted_volume(&self) -> bool {
         let is_deleted = |volume: &Volume| {
             volume.deleting || volume.wal_volume().is_some_and(|wal| wal.deleting)
         };
@@ -108,6 +108,8 @@ pub struct Volume {
     pub size: Option<u64>,
     /// The capacity in its status, in bytes.
     pub capacity: Option<u64>,
+    /// When it was created.
+    pub created_at: Option<Timestamp>,
     /// When the operator last expanded it.
     pub expanded_at: Option<Timestamp>,
     /// The type and message of the PVC's condition that shows what its expansion waits for.
@@ -249,6 +251,7 @@ pub fn parse_pvc(pvc: &PersistentVolumeClaim, owner_uid: &str) -> Volume {
         size: annotation(&pvc.metadata, names::SIZE_ANNOTATION)
             .and_then(|size| quantity::bytes(&Quantity(size))),
         capacity: capacity.and_then(quantity::bytes),
+        created_at: pvc.metadata.creation_timestamp.as_ref().map(|time| time.0),
         expanded_at: annotation(&pvc.metadata, names::EXPANDED_AT)
             .and_then(|time| time.parse().ok()),
         resizing: resizing.map(|condition| {

@@ -212,9 +212,15 @@ fn pre_upgrade_backup<'a>(facts: &Facts<'a>) -> Option<(String, Option<&'a EtcdB
 
 fn request_pre_upgrade_backup(facts: &Facts<'_>) -> Option<BackupStep> {
     let (name, etcd_backup) = pre_upgrade_backup(facts)?;
-    etcd_backup
-        .is_none()
-        .then_some(BackupStep::CreateRequest(name, None))
+    let Some(existing) = etcd_backup else {
+        return Some(BackupStep::CreateRequest(name, None));
+    };
+    // The generations of a recreated cluster repeat those of the earlier one.
+    let is_older = existing
+        .creation_timestamp()
+        .is_some_and(|time| Some(time.0) < facts.observed.backups.created);
+    (is_older || copies::is_copy(existing))
+        .then(|| BackupStep::DeleteRequest(name, ObjectVersion::of(&existing.metadata)))
 }
 
 /// Why an upgrade waits, while the base backup that must precede it is not complete.

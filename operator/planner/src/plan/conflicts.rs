@@ -5,7 +5,7 @@ use crate::{
     observed::{Foreign, member::ObservedMember},
 };
 
-use super::{Facts, Step, Verdict, VolumeStep, recover::may_have_data};
+use super::{Facts, Step, Verdict, VolumeStep, origin::await_volumes, recover::may_have_data};
 
 /// The kinds of all objects of a cluster except its PVCs, for `kubectl delete`.
 const KINDS_TO_DELETE: &str =
@@ -21,9 +21,10 @@ fn has_deployed_members(facts: &Facts<'_>) -> bool {
     facts.cluster_id.is_some() && facts.observed.members.values().any(is_deployed)
 }
 
-/// Whether the cluster's TLS mode is known. It is unknown while there are foreign PVCs that the cluster may yet adopt.
+/// Whether the cluster's TLS mode is known. It is unknown while the cluster may yet adopt PVCs.
 pub(super) fn is_tls_mode_known(facts: &Facts<'_>) -> bool {
-    facts.observed.foreign.is_empty() || has_deployed_members(facts)
+    facts.observed.foreign.is_empty() && await_volumes(facts).is_none()
+        || has_deployed_members(facts)
 }
 
 /// Foreign objects whose names the cluster needs. A deployed cluster needs only the names of its deployed members and
@@ -55,6 +56,20 @@ fn is_pvc_of_earlier_cluster(object: &Foreign) -> bool {
 /// when an annotation requests it. With other objects, the observation has taken over their label.
 pub(super) fn resolve_conflicts(facts: &Facts<'_>) -> Option<Verdict> {
     if let Some(terminating) = conflicting_objects(facts).find(|object| object.will_be_deleted) {
+        // No wait ends the pod of an orphaned member.
+        let is_holder = |set: &&Foreign| {
+            set.kind == "StatefulSet" && set.name == terminating.name && !set.will_be_deleted
+        };
+        if is_pvc_of_earlier_cluster(terminating)
+            && let Some(set) = conflicting_objects(facts).find(is_holder)
+        {
+            let advice = report_conflict(facts, set).stalled?.message;
+            let message = format!(
+                "the PVC {} is being deleted, and its data ends with its pod. {advice}",
+                set.name
+            );
+            return Some(Verdict::stalled("VolumesTerminating", message));
+        }
         let message = format!(
             "waiting until {} {} of an earlier cluster with this name is deleted",
             terminating.kind, terminating.name

@@ -3,6 +3,8 @@
 //! Each request gets its own UID as an annotation, which a copy keeps. A manifest has no such annotation, so the cluster
 //! also lists the restores that it has completed.
 
+use std::collections::BTreeSet;
+
 use crds::{EtcdRestore, requests::RestorePhase};
 use kube::ResourceExt;
 use serde_json::json;
@@ -13,6 +15,7 @@ use crate::{
     desired::hash,
     metadata::ObjectVersion,
     names::{COMPLETED_RESTORES, REQUEST_UID},
+    observed::Observed,
 };
 
 /// Velero's label on all that it restores, also on objects from before the annotation existed.
@@ -90,18 +93,34 @@ fn may_have_written(request: &EtcdRestore) -> bool {
     }
 }
 
-/// The annotation outlasts a backup tool, and the status a `kubectl replace`.
-pub(super) fn stored_list<'a>(facts: &Facts<'a>) -> Option<&'a String> {
-    let observed = facts.observed;
-    observed
-        .annotations
-        .get(COMPLETED_RESTORES)
-        .or(observed.status.completed_restores.as_ref())
+/// The annotation outlasts a backup tool, the status a `kubectl replace`, and the lists on the PVCs a deletion.
+pub fn merge_completed_restores<'a>(
+    observed: &'a Observed,
+    on_volumes: impl Iterator<Item = &'a String>,
+) -> Option<String> {
+    let own = [
+        observed.annotations.get(COMPLETED_RESTORES),
+        observed.status.completed_restores.as_ref(),
+    ];
+    let entries = own
+        .into_iter()
+        .flatten()
+        .chain(on_volumes)
+        .flat_map(|list| list.split(','));
+    let mut seen = BTreeSet::new();
+    let merged: Vec<&str> = entries
+        .filter(|entry| seen.insert(*entry))
+        .take(MAX_LISTED)
+        .collect();
+    (!merged.is_empty()).then(|| merged.join(","))
 }
 
 fn listed<'a>(facts: &Facts<'a>) -> Vec<&'a str> {
-    stored_list(facts)
-        .into_iter()
+    facts
+        .observed
+        .status
+        .completed_restores
+        .iter()
         .flat_map(|list| list.split(','))
         .collect()
 }

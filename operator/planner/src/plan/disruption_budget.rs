@@ -9,6 +9,7 @@ use super::{
     migration::is_migrating,
     quorum,
     stopped::is_hibernated,
+    storage::terminating_volumes,
 };
 
 /// Members with a ready pod that are removed from etcd, or will be by the next step. The PodDisruptionBudget counts
@@ -68,14 +69,22 @@ pub(super) fn budget_step(facts: &Facts<'_>) -> Option<Step> {
         .iter()
         .filter(|number| facts.is_voter(**number));
     let needed = quorum(expected_voters - leaving_voters.count()) + leaving_members.len();
+    // An autoscaler reads no warning, and each eviction would then delete a copy.
+    let keeps_all = terminating_volumes(facts).is_some();
+    let needed = if keeps_all {
+        needed.max(observed.members.len())
+    } else {
+        needed
+    };
+    let needs_budget = expected_voters > 1 || keeps_all;
     let min_available = i32::try_from(needed).unwrap_or(i32::MAX);
 
     match &observed.budget {
         // A single member has no budget: it would block every eviction of its pod.
-        Some(budget) if expected_voters <= 1 => Some(Step::Shared(SharedStep::DeleteBudget(
+        Some(budget) if !needs_budget => Some(Step::Shared(SharedStep::DeleteBudget(
             budget.preconditions.clone(),
         ))),
-        None if expected_voters > 1 => Some(Step::Shared(SharedStep::CreateBudget(min_available))),
+        None if needs_budget => Some(Step::Shared(SharedStep::CreateBudget(min_available))),
         Some(budget) if budget.min_available != min_available || !budget.is_up_to_date => {
             Some(Step::Shared(SharedStep::ApplyBudget(min_available)))
         }

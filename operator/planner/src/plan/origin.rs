@@ -16,6 +16,7 @@ use crate::{
     backup::{Step as BackupStep, retry_task},
     desired::hash,
     message::ConditionReason,
+    names::HAS_DATA,
 };
 
 use super::{Facts, Step, Verdict, deferred, version::refuse_version};
@@ -41,6 +42,31 @@ fn is_new(facts: &Facts<'_>) -> bool {
         && members.all(|number| {
             observed.backups.is_being_restored(*number) || !facts.has_objects(*number)
         })
+}
+
+/// Keeps the copy of an EtcdCluster from starting empty, and from taking the names of objects that are yet to be restored.
+pub(super) fn await_volumes(facts: &Facts<'_>) -> Option<Verdict> {
+    let names = &facts.observed.names;
+    let has_bucket = facts
+        .observed
+        .spec
+        .backup
+        .as_ref()
+        .is_some_and(|backup| backup.volume.is_none());
+    let restores_itself =
+        has_bucket && existing_backup_policy(facts) == ExistingBackupPolicy::Restore;
+    if !is_new(facts)
+        || restores_itself
+        || facts.observed.annotations.get(HAS_DATA) != Some(&names.cluster)
+    {
+        return None;
+    }
+    let message = format!(
+        "this is the copy of a cluster that had data, and its PVCs are missing. Restore them. To create a new cluster as \
+         the spec says, run 'kubectl -n {} annotate etcd {} {HAS_DATA}-'",
+        names.namespace, names.cluster
+    );
+    Some(Verdict::stalled("VolumesMissing", message))
 }
 
 fn existing_backup_policy(facts: &Facts<'_>) -> ExistingBackupPolicy {

@@ -9,6 +9,7 @@ use contract::room::Transfer;
 use crds::{
     cluster::{RepairMode, RetainPolicy},
     quantity,
+    replication::SiteRole,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
@@ -19,7 +20,8 @@ use crate::{
 };
 
 use super::{
-    Facts, Step, Verdict, VolumeStep, WalStep, alarms::quota_too_small, deferred, quorum, wal,
+    Facts, Step, Verdict, VolumeStep, WalStep, alarms::quota_too_small,
+    conflicts::resolve_conflicts, deferred, quorum, wal,
 };
 
 /// How long a volume expansion may take before it is reported as stalled.
@@ -355,7 +357,13 @@ pub(super) fn terminating_volumes(facts: &Facts<'_>) -> Option<ConditionReason> 
     if observed.deleting || terminating.is_empty() || intact.count() >= quorum(members.len()) {
         return None;
     }
-    let rescue = if observed.spec.paused || observed.spec.repair.mode == RepairMode::Manual {
+    let rescue = if matches!(
+        observed.site_role(),
+        SiteRole::Fenced | SiteRole::Superseded
+    ) || resolve_conflicts(facts).is_some()
+    {
+        "The operator cannot move the data now: set the reclaim policy of their PersistentVolumes to Retain"
+    } else if observed.spec.paused || observed.spec.repair.mode == RepairMode::Manual {
         "To move the data to new volumes, set spec.repair.mode to Auto and spec.paused to false"
     } else {
         "The operator moves the data to new volumes"

@@ -288,6 +288,7 @@ fn inconsistent_member(random: &mut RandomBytes, number: i64) -> ObservedMember 
             requested_bytes: random.pick(&[8 * GIB, 4 * GIB]),
             size: random.pick(&[None, Some(8 * GIB), Some(16 * GIB)]),
             capacity: random.maybe(|_| 4 * GIB),
+            created_at: None,
             expanded_at: random.maybe(|random| minutes_ago(random.below(20).into())),
             resizing: None,
             class: random.maybe(|_| "standard".to_owned()),
@@ -610,6 +611,7 @@ fn random_spec(random: &mut RandomBytes) -> EtcdClusterSpec {
         },
         hibernated: random.rarely(),
         version: random.maybe(|random| random.pick(&["0.1.0", "0.2.0"]).to_owned()),
+        storage: serde_json::from_value(serde_json::json!({ "size": "8Gi" })).unwrap(),
         ..EtcdClusterSpec::default()
     }
 }

@@ -41,21 +41,33 @@ pub fn is_suspended(observed: &Observed) -> bool {
     observed.spec.paused || (is_blocked_by_conflict && !observed.foreign.is_empty())
 }
 
+fn check_suspension(observed: &Observed, step: &Step) {
+    // A deleted or suspended cluster gets no step, except one that keeps a PVC from being deleted with it.
+    let is_deleted_or_suspended = observed.deleting || is_suspended(observed);
+    let releases_volume = matches!(
+        step,
+        Step::Volume(VolumeStep::OwnVolume { owned: false, .. })
+    );
+    // Nor may an eviction delete one.
+    let holds_pods = matches!(
+        step,
+        Step::Shared(SharedStep::CreateBudget(_) | SharedStep::ApplyBudget(_))
+    ) && observed
+        .members
+        .values()
+        .any(ObservedMember::holds_deleted_volume);
+    assert!(
+        !is_deleted_or_suspended || releases_volume || holds_pods || *step == Step::Rest,
+        "{step:?} while reconciliation is suspended"
+    );
+}
+
 /// Generates a state from `bytes`, and checks that the planner's step is safe in it.
 pub fn check_invariants(bytes: Vec<u8>) {
     let (observed, step) = plan_until_stable(arbitrary_state(bytes));
     let facts = Facts::of(&observed);
     let member_at = |number: &i64| observed.members.get(number);
-    // A deleted or suspended cluster gets no step, except one that keeps a PVC from being deleted with it.
-    let is_deleted_or_suspended = observed.deleting || is_suspended(&observed);
-    let releases_volume = matches!(
-        step,
-        Step::Volume(VolumeStep::OwnVolume { owned: false, .. })
-    );
-    assert!(
-        !is_deleted_or_suspended || releases_volume || step == Step::Rest,
-        "{step:?} while reconciliation is suspended"
-    );
+    check_suspension(&observed, &step);
 
     match &step {
         // A new member belongs to an operation, has a reserved number, and has no objects yet.

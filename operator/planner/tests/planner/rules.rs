@@ -126,6 +126,17 @@ fn response_mut(observed: &mut Observed, number: i64) -> &mut StatusReport {
     report.as_mut().unwrap()
 }
 
+/// Its own PVC is an hour old.
+fn unlist_last_member(observed: &mut Observed, minutes_since_first_pvc: u8) {
+    observed
+        .member_list
+        .as_mut()
+        .unwrap()
+        .retain(|member| member.id != etcd_id_of(OTHER_FOLLOWER));
+    volume_mut(observed, OTHER_FOLLOWER).created_at = Some(minutes_ago(60));
+    volume_mut(observed, LEADER).created_at = Some(minutes_ago(minutes_since_first_pvc.into()));
+}
+
 fn outgrow_noted_revision(observed: &mut Observed) {
     let leader = response_mut(observed, LEADER);
     (leader.revision, leader.db_in_use, leader.db_quota) = (9, GIB, 2 * GIB);
@@ -460,6 +471,17 @@ const TABLES: &[TruthTable] = &[
                 },
                 step("Wait").reconciling("AwaitingRemoval"),
             ),
+            (
+                |observed| {
+                    member_mut(observed, FOLLOWER).stateful_set = None;
+                    response_mut(observed, FOLLOWER).cluster_id = FOREIGN_CLUSTER_ID;
+                    observed.foreign.push(Foreign {
+                        cluster_uid: observed.names.label_uid.clone(),
+                        ..foreign_object("StatefulSet", "db-1")
+                    });
+                },
+                step("UnservePod").stalled("NameConflict"),
+            ),
             // The running cluster has no member db-7, so it ignores a foreign PVC of that name.
             (
                 |observed| {
@@ -572,6 +594,24 @@ const TABLES: &[TruthTable] = &[
             ),
             (
                 |observed| start_restore(observed, RestorePhase::Failed),
+                NO_DECISION,
+            ),
+        ],
+    },
+    TruthTable {
+        rule: "ReportOlderData",
+        rows: &[
+            (no_change, NO_DECISION),
+            (|observed| unlist_last_member(observed, 90), NO_DECISION),
+            (
+                |observed| unlist_last_member(observed, 1),
+                step("Rest").stalled("OlderDataRestored"),
+            ),
+            (
+                |observed| {
+                    unlist_last_member(observed, 1);
+                    observed.members_to_replace.insert(OTHER_FOLLOWER);
+                },
                 NO_DECISION,
             ),
         ],

@@ -576,7 +576,8 @@ fn cluster_is_managed_while_external_certificates_are_missing() {
         Action::DeletePod("db-1-0").then_continue(),
         Action::ReconcileTimes(PASSES_TO_REACT).then_wait_for(Expect::Ready),
         Action::ChangeWorld(|world| world.skip_days(DAYS_UNTIL_RENEWAL)).then_continue(),
-        Action::ReconcileTimes(PASSES_TO_RENEW_CERTIFICATES).then_wait_for(Expect::Ready),
+        Action::ReconcileTimes(PASSES_TO_RENEW_CERTIFICATES)
+            .then_wait_for(Expect::Stalled("SecretMissing")),
     ];
     paused_clock_runtime().block_on(async {
         let mut sim = Simulation::new();

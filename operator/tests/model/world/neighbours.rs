@@ -9,9 +9,16 @@ use crate::model::{
 };
 
 impl World {
-    /// Fails the test if Argo CD, tracking by label, would delete a PVC or a Secret now.
+    /// Fails the test if Argo CD, tracking by label, would delete something that members need now.
     pub fn prune(&mut self) {
-        for plural in ["persistentvolumeclaims", "secrets"] {
+        for plural in [
+            "configmaps",
+            "networkpolicies",
+            "persistentvolumeclaims",
+            "secrets",
+            "services",
+            "statefulsets",
+        ] {
             for object in self.store.list_objects(plural) {
                 let metadata = &object["metadata"];
                 let options =
@@ -33,7 +40,10 @@ impl World {
         for ((plural, namespace, name), object) in self.store.objects.clone() {
             if object["metadata"]["ownerReferences"][0]["uid"] == cluster["metadata"]["uid"] {
                 self.store.change(&plural, &namespace, &name, |object| {
-                    remove(&mut object["metadata"], "ownerReferences")
+                    object["metadata"]["ownerReferences"]
+                        .as_array_mut()
+                        .unwrap()
+                        .remove(0);
                 });
             }
         }
@@ -43,27 +53,55 @@ impl World {
 
     /// Replaces each object with a copy that has a new UID, and neither owner nor status. Volumes keep their data.
     pub fn export_and_import(&mut self) {
+        for object in self.export() {
+            self.import(object);
+        }
+    }
+
+    /// Removes the objects of the namespace, and returns each with the plural of its kind.
+    pub fn export(&mut self) -> Vec<(String, Value)> {
         self.delete_all_pods();
+        let mut exported = Vec::new();
         for ((plural, namespace, name), object) in self.store.objects.clone() {
-            if namespace != NAMESPACE || ["events", "pods"].contains(&plural.as_str()) {
-                continue;
-            }
-            let mut copy = object.as_ref().clone();
-            remove(&mut copy, "status");
-            remove(&mut copy["metadata"], "ownerReferences");
-            self.store.remove(&plural, &name);
-            let (_, created) = self.store.create(&plural, NAMESPACE, copy);
-            let (old, new) = (
-                string_of(&object["metadata"]["uid"]),
-                string_of(&created["metadata"]["uid"]),
-            );
-            let wals = self.disks.values_mut().filter_map(|disk| disk.wal.as_mut());
-            wals.filter(|wal| **wal == old)
-                .for_each(|wal| wal.clone_from(&new));
-            if let Some(disk) = self.disks.remove(&old) {
-                self.disks.insert(new, disk);
+            if namespace == NAMESPACE && !["events", "pods"].contains(&plural.as_str()) {
+                self.store.remove(&plural, &name);
+                exported.push((plural, object.as_ref().clone()));
             }
         }
+        exported
+    }
+
+    /// Like Velero, this skips an object whose name is taken.
+    pub fn import(&mut self, (plural, mut object): (String, Value)) {
+        let old = string_of(&object["metadata"]["uid"]);
+        remove(&mut object, "status");
+        remove(&mut object["metadata"], "ownerReferences");
+        let (201, created) = self.store.create(&plural, NAMESPACE, object) else {
+            return;
+        };
+        let new = string_of(&created["metadata"]["uid"]);
+        let wals = self.disks.values_mut().filter_map(|disk| disk.wal.as_mut());
+        wals.filter(|wal| **wal == old)
+            .for_each(|wal| wal.clone_from(&new));
+        if let Some(disk) = self.disks.remove(&old) {
+            self.disks.insert(new, disk);
+        }
+    }
+
+    /// The first part of a deletion in the foreground: what has no other owner goes, and the EtcdCluster stays.
+    pub fn delete_dependents(&mut self) {
+        let (now, uid) = (
+            json!(self.store.now),
+            json!(self.cluster(CLUSTER_NAME).unwrap().metadata.uid),
+        );
+        self.edit_cluster(|cluster| {
+            cluster["metadata"]["deletionTimestamp"] = now;
+            cluster["metadata"]["finalizers"] = json!(["foregroundDeletion"]);
+        });
+        self.store.objects.retain(|_, object| {
+            let owners = &object["metadata"]["ownerReferences"];
+            owners[0]["uid"] != uid || !owners[1].is_null()
+        });
     }
 
     /// Adopts the objects of the earlier cluster. No new CA is allowed for that.

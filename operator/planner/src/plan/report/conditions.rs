@@ -28,14 +28,9 @@ use super::{are_all_ready, cluster_id_mismatches, is_available, no_quorum_messag
 /// The condition message of a hibernated cluster.
 const HIBERNATED: &str = "spec.hibernated is true: no member runs, and their volumes are kept";
 
-/// The reasons of waits without a timeout of their own, and when they count as stalled.
-const OPEN_WAITS: [&str; 5] = [
-    "AwaitingRemoval",
-    "MembersNotReady",
-    "NoQuorum",
-    "NotFollowing",
-    "RequestFailed",
-];
+/// Like a migration, these take as long as the spec or the size of the data says. All other work has [`MAX_WAIT`].
+const UNTIMED_WORK: [&str; 2] = ["CanarySoaking", "Defragmenting"];
+const NO_PROGRESS: &str = "NoProgress";
 const MAX_WAIT: SignedDuration = SignedDuration::from_hours(1);
 
 /// Whether a condition is true, and why.
@@ -70,6 +65,7 @@ pub(super) fn build_conditions(
         && pending_access_reason.is_none()
         && !is_changing
         && !observed.deleting
+        && observed.client_service.is_some()
         && !is_restoring(facts)
         && (is_updated || is_update_held);
 
@@ -80,11 +76,13 @@ pub(super) fn build_conditions(
         .or(verdict.working.as_ref())
         .or((!is_updated).then_some(&update_reason))
         .or(pending_access_reason.as_ref());
+    let work = work_in_progress(facts, verdict, status, cause);
     let stalled = verdict
         .stalled
         .clone()
         .or_else(|| name_conflict(facts))
-        .or_else(|| overdue_wait(facts, verdict));
+        .or_else(|| unusable_certificates(facts))
+        .or_else(|| overdue_work(facts, verdict, work.as_ref()?));
     let is_hibernating = is_hibernated(facts) && verdict.stalled.is_none();
     let ready_summary = format!(
         "{} of {} members are ready",
@@ -99,11 +97,7 @@ pub(super) fn build_conditions(
         } else {
             ready_condition(facts, is_settled, cause, &ready_summary)
         },
-        reconciling_condition(
-            facts,
-            stalled.is_some(),
-            work_in_progress(facts, verdict, status, cause),
-        ),
+        reconciling_condition(facts, stalled.is_some(), work),
         match stalled {
             Some(reason) => (true, reason),
             None => condition_state(false, "NotStalled", "no action is needed"),
@@ -144,29 +138,55 @@ fn name_conflict(facts: &Facts<'_>) -> Option<ConditionReason> {
         .then(|| ConditionReason::new("NameConflict", &failure.message))
 }
 
-/// A wait that the operator cannot end, once it has lasted too long.
-fn overdue_wait(facts: &Facts<'_>, verdict: &Verdict) -> Option<ConditionReason> {
+/// The status of a condition that has not changed for [`MAX_WAIT`].
+fn lasting_status<'a>(facts: &Facts<'a>, name: &str) -> Option<&'a str> {
+    let found = facts.observed.status.condition(name)?;
+    (facts
+        .observed
+        .now
+        .duration_since(found.last_transition_time.0)
+        > MAX_WAIT)
+        .then_some(found.status.as_str())
+}
+
+/// Secrets may be unusable for a moment, while one after the other is renewed.
+fn unusable_certificates(facts: &Facts<'_>) -> Option<ConditionReason> {
+    let has_problem = facts
+        .observed
+        .pki
+        .external
+        .values()
+        .any(|external| external.problem.is_some());
+    (has_problem && lasting_status(facts, condition::TLS_READY) == Some("False"))
+        .then(|| certificates_condition(facts).1)
+}
+
+/// One operation that takes too long, or other work during which no member has come or gone.
+fn overdue_work(
+    facts: &Facts<'_>,
+    verdict: &Verdict,
+    work: &ConditionReason,
+) -> Option<ConditionReason> {
     let observed = facts.observed;
-    let wait = verdict
-        .working
-        .as_ref()
-        .filter(|wait| OPEN_WAITS.contains(&wait.reason))?;
-    // Ready alone is also false during a long update, and the other alone during a hibernation.
-    let is_overdue = [condition::READY, condition::ALL_MEMBERS_READY]
-        .into_iter()
-        .all(|name| {
-            observed.status.condition(name).is_some_and(|found| {
-                found.status == "False"
-                    && observed.now.duration_since(found.last_transition_time.0) > MAX_WAIT
-            })
-        });
-    is_overdue.then(|| {
+    let status = &observed.status;
+    // Reconciling is false during a stall, so the stall keeps itself until the spec changes.
+    let is_reported = status.condition(condition::STALLED).is_some_and(|stalled| {
+        stalled.reason == NO_PROGRESS && stalled.observed_generation == observed.generation
+    });
+    let is_overdue = (is_reported || lasting_status(facts, condition::RECONCILING) == Some("True"))
+        && match &status.operation {
+            Some(operation) => observed.now.duration_since(operation.started_at.0) > MAX_WAIT,
+            None => lasting_status(facts, condition::ALL_MEMBERS_READY).is_some(),
+        };
+    let is_untimed = is_migrating(status)
+        || verdict
+            .working
+            .iter()
+            .any(|work| UNTIMED_WORK.contains(&work.reason));
+    (is_overdue && !is_untimed).then(|| {
         ConditionReason::new(
-            "NoProgress",
-            format!(
-                "the cluster has not been ready for an hour, and the operator can only wait: {}",
-                wait.message
-            ),
+            NO_PROGRESS,
+            format!("there was no progress for an hour: {}", work.message),
         )
     })
 }

@@ -1,0 +1,53 @@
+//! Members that have left, and that the restore of an older backup has brought back beside their successors.
+
+use super::{
+    Facts, Step, Verdict,
+    leave::{leaving_member, remove_from_service},
+};
+use crate::names::REPLACE;
+
+/// Takes a pod with outdated data out of the client Service. Its StatefulSet is a name conflict, which stops later rules.
+pub(super) fn isolation_step(facts: &Facts<'_>) -> Option<Step> {
+    let observed = facts.observed;
+    let sets = observed.foreign.iter().filter(|object| {
+        object.kind == "StatefulSet" && object.cluster_uid == observed.names.label_uid
+    });
+    sets.filter_map(|set| observed.names.member_number(&set.name))
+        .filter(|number| facts.is_foreign(*number) || observed.retired.contains_key(number))
+        .find_map(|number| remove_from_service(number, observed.members.get(&number)?))
+}
+
+/// Returned members can have a quorum, and do not know their successors, which would then count as removed. Members are
+/// numbered in the order of their PVCs, so a newer PVC with a lower number was restored.
+pub(super) fn report_older_data(facts: &Facts<'_>) -> Option<Verdict> {
+    let observed = facts.observed;
+    if !observed.has_quorum() || facts.recovery_survivors().next().is_some() {
+        return None;
+    }
+    let created_at = |number: i64| {
+        let volume = observed.members.get(&number)?.volume.as_ref()?;
+        volume.created_at.filter(|_| volume.cluster_id.is_some())
+    };
+    let mut unlisted = observed.members.keys().copied().filter(|number| {
+        facts.member_list_entry(*number).is_none()
+            && leaving_member(&observed.status) != Some(*number)
+            && !observed.members_to_replace.contains(number)
+    });
+    let (successor, returned) = unlisted.find_map(|successor| {
+        let created = created_at(successor)?;
+        let returned = facts
+            .voter_numbers()
+            .filter(|number| *number < successor && created_at(*number) > Some(created));
+        let returned: Vec<String> = returned
+            .map(|number| observed.names.member(number))
+            .collect();
+        (!returned.is_empty()).then(|| (observed.names.member(successor), returned.join(" ")))
+    })?;
+    let message = format!(
+        "the PVC {successor} has later data than the restored members, which serve clients now. To continue with the later \
+         data, run 'kubectl -n {} delete pvc,statefulset,configmap {returned}'. To give it up, add {successor} to the \
+         cluster's annotation {REPLACE}",
+        observed.names.namespace
+    );
+    Some(Verdict::stalled("OlderDataRestored", message))
+}
