@@ -38,7 +38,7 @@ pub const PAGES: [&str; 30] = [
     "charts/cairn-cluster/README.md",
 ];
 /// The programs whose commands are extracted.
-const PROGRAMS: [&str; 7] = [
+const PROGRAMS: [&str; 8] = [
     "cairn",
     "target/cairn",
     "etcdctl",
@@ -46,6 +46,7 @@ const PROGRAMS: [&str; 7] = [
     "helm",
     "kubectl",
     "make",
+    "velero",
 ];
 /// The Markdown fence that begins and ends a code block.
 const FENCE: &str = "```";

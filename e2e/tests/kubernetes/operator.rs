@@ -10,6 +10,7 @@ mod gitops;
 mod load;
 mod migration;
 mod nodes;
+mod platform;
 mod plugin;
 mod quorum;
 mod release;
@@ -378,8 +379,13 @@ impl Fixture {
 
     /// The client Secret; `None` if the cluster has no TLS.
     fn client_secret(&self, cluster: &str) -> Option<Value> {
-        let name = format!("{cluster}-client-tls");
-        let has_tls = self.status(cluster)["tls"]["enabled"] == true;
+        let object = self.cluster_object(cluster);
+        let name = match object["spec"]["tls"]["client"]["operatorClientSecretRef"]["name"].as_str()
+        {
+            Some(external) => external.to_owned(),
+            None => format!("{cluster}-client-tls"),
+        };
+        let has_tls = object["status"]["tls"]["enabled"] == true;
         has_tls.then(|| self.k8s.get(&["secret", &name, "--namespace", NS]).unwrap())
     }
 

@@ -1,33 +1,30 @@
-//! `docs/kubernetes/gitops.md` on a real Kubernetes. Velero is imitated, and Argo CD's scripts run in its Lua interpreter.
+//! `docs/kubernetes/gitops.md` on a real Kubernetes. Velero, Flux's libraries and cert-manager are real, and Argo CD's
+//! scripts run in its Lua interpreter.
 
-use std::process::Command;
+mod cert_manager;
+mod velero;
 
-use e2e::{etcdctl::assert_success, k8s, pages, programs_folder, tool};
+use std::{fs, process::Command};
+
+use e2e::{Process, etcdctl::assert_success, k8s, pages, programs_folder, tool};
 use serde_json::{Value, json};
 
 use super::{Fixture, NS, TIMEOUT, cluster_yaml, text, uid};
 
-/// Velero's order: its priorities, and then the alphabet.
-const RESTORED_KINDS: [&str; 3] = [
-    "secret,configmap,service",
-    "deployment,etcdbackup,etcdcluster",
-    "etcdrestore,etcdrole,etcduser,networkpolicy,poddisruptionbudget,statefulset",
-];
+const UNPROTECT: &str = r#"{"spec":{"deletionProtection":false}}"#;
 
 #[test]
 #[ignore = "ten minutes: make full SHARD=operator-gitops"]
 fn other_tools_lose_no_data() {
-    let fixture = Fixture::start();
-    fixture.install_operator();
-    fixture.install_plugin();
-    fixture.kubectl("create namespace argocd");
-    fixture.kubectl("create configmap argocd-cm --namespace=argocd");
-    fixture.run_doc_command("docs/kubernetes/gitops.md", "patch configmap", &[]);
-    fixture
-        .try_apply(&pages::yaml("docs/kubernetes/gitops.md", "EtcdRole"))
-        .unwrap();
+    let fixture = Fixture::start_for_gitops(3);
+    let _velero = fixture.start_velero();
+    let manifests = pages::yaml("docs/kubernetes/gitops.md", "EtcdRole");
+    let cluster = manifests.split("---").next().unwrap();
+    let sync = || fixture.flux("apply", &manifests).unwrap();
+    sync();
     fixture.wait_health("etcd/db", "Progressing");
     fixture.wait_until_all_is_healthy();
+    assert_eq!(sync().matches(" unchanged").count(), 3);
     let first_uid = uid(&fixture.cluster_object("db"));
     let adopt = || {
         fixture.run_doc_command(
@@ -39,6 +36,13 @@ fn other_tools_lose_no_data() {
 
     // A finished undo would delete the later key.
     fixture.etcdctl("db", &["put", "orders/old", "1"]);
+    fixture.patch("db", r#"{"spec":{"paused":true}}"#);
+    fixture
+        .try_apply(&cluster_yaml("manual", "{cluster: db}").replace("EtcdCluster", "EtcdBackup"))
+        .unwrap();
+    fixture.wait_health("etcdbackup/manual", "Progressing");
+    // Flux ends the pause, which is not in Git.
+    sync();
     fixture.create_resource_expecting("EtcdBackup", "manual", "{cluster: db}", "Completed", "");
     let undo = "{cluster: db, undo: {prefix: orders/, to: {revision: 2}}}";
     fixture.create_resource_expecting("EtcdRestore", "last-week", undo, "Completed", "");
@@ -47,7 +51,7 @@ fn other_tools_lose_no_data() {
     fixture.etcdctl("db", &["put", "orders/new", "2"]);
     let client_files = fixture.client_secret("db").unwrap()["data"].clone();
 
-    fixture.export_and_import(NS);
+    fixture.lose_and_restore_namespace();
     fixture.wait_health("etcd/db", "Degraded");
     adopt();
     fixture.wait_until_all_is_healthy();
@@ -56,13 +60,21 @@ fn other_tools_lose_no_data() {
 
     // Under a writer: a deletion that leaves orphans, and then one of all volumes.
     let (writer, pods) = (fixture.start_writer("db"), fixture.pods("db"));
+    assert!(
+        fixture
+            .flux("prune", cluster)
+            .unwrap_err()
+            .contains("deletionProtection")
+    );
+    fixture.patch("db", UNPROTECT);
     fixture.kubectl("delete etcd db --cascade=orphan");
-    fixture
-        .try_apply(&pages::yaml("docs/kubernetes/gitops.md", "EtcdRole"))
-        .unwrap();
+    sync();
     fixture.wait_health("etcd/db", "Degraded");
     adopt();
     fixture.wait_until_all_is_healthy();
+    sync();
+    fixture.restore_in_other_namespace();
+    fixture.continue_in_other_namespace(&first_uid);
     fixture.assert_not_restarted(&pods);
 
     fixture.patch("db", r#"{"spec":{"repair":{"maxPerHour":3}}}"#);
@@ -74,16 +86,83 @@ fn other_tools_lose_no_data() {
     );
     fixture.kubectl("wait pvc/db-0 pvc/db-1 pvc/db-2 --for=delete --timeout=8m");
     fixture.wait_ready_members("db", 3);
-    writer.stop_and_verify();
 
-    fixture.export_and_import("copy");
-    fixture.continue_in_other_namespace();
+    // The cluster leaves Git, and comes back. Its clients keep their certificates.
+    fixture.patch("db", UNPROTECT);
+    fixture.flux("prune", cluster).unwrap();
+    fixture.wait_no_pods("db");
+    sync();
+    fixture.wait_health("etcd/db", "Degraded");
+    adopt();
+    fixture.wait_until_all_is_healthy();
+    assert_eq!(fixture.orders_in(NS), "2\n1\n");
+    writer.stop_and_verify();
+}
+
+#[test]
+#[ignore = "four minutes: make full SHARD=operator-gitops"]
+fn fleet_is_upgraded_and_replaced_primary_is_rebuilt() {
+    let fixture = Fixture::start_for_gitops(1);
     fixture.upgrade_in_turn();
     fixture.rebuild_replaced_primary();
 }
 
 impl Fixture {
-    fn kubectl(&self, arguments: &str) -> String {
+    fn start_for_gitops(nodes: usize) -> Self {
+        let fixture = Self::start_with_nodes(nodes);
+        fixture.install_operator();
+        fixture.install_plugin();
+        fixture.kubectl("create namespace argocd");
+        fixture.kubectl("create configmap argocd-cm --namespace=argocd");
+        fixture.run_doc_command("docs/kubernetes/gitops.md", "patch configmap", &[]);
+        fixture
+    }
+
+    /// Runs a tool beside the API server. Its children end with it.
+    fn start_controller(&self, name: &str, arguments: &[&str]) -> Process {
+        let mut command = self.k8s.command("unshare");
+        command
+            .args([
+                "--pid",
+                "--mount-proc",
+                "--propagation=slave",
+                "--kill-child",
+            ])
+            .arg(tool(name));
+        let folder = self.k8s.folder();
+        let kubeconfig = folder.join("kubeconfig");
+        let env = [
+            ("KUBECONFIG", kubeconfig.to_str().unwrap()),
+            ("TMPDIR", folder.to_str().unwrap()),
+            ("PATH", "/usr/bin:/bin"),
+        ];
+        Process::spawn(
+            command,
+            &folder.join(format!("logs/{name}.log")),
+            arguments,
+            &env,
+        )
+    }
+
+    fn flux(&self, action: &str, manifests: &str) -> Result<String, String> {
+        let file = self.work_dir.path().join("flux.yaml");
+        fs::write(&file, manifests).unwrap();
+        let output = self
+            .k8s
+            .script(&format!(
+                "'{}' {action} < '{}'",
+                tool("flux").display(),
+                file.display()
+            ))
+            .unwrap();
+        if output.success {
+            Ok(output.stdout)
+        } else {
+            Err(output.stderr)
+        }
+    }
+
+    pub(super) fn kubectl(&self, arguments: &str) -> String {
         let words: Vec<&str> = ["--namespace", NS]
             .into_iter()
             .chain(arguments.split(' '))
@@ -97,7 +176,13 @@ impl Fixture {
         serde_json::from_str(&self.kubectl(&format!("get --output=json {arguments}"))).unwrap()
     }
 
+    /// Waits until Argo CD says this, and Flux agrees.
     fn wait_health(&self, name: &str, expected: &str) {
+        let for_flux = match expected {
+            "Healthy" => "Current\n",
+            "Degraded" => "Failed\n",
+            _ => "InProgress\n",
+        };
         let scripts = self.object("configmap/argocd-cm --namespace=argocd");
         let found = self.k8s.wait_for(expected, TIMEOUT, || {
             let object = self.object(name);
@@ -108,7 +193,9 @@ impl Fixture {
             let output = Command::new(tool("luatool"))
                 .args([text(&scripts["data"][key]), object.to_string()])
                 .output()?;
-            Ok((assert_success(output.into()) == expected).then_some(()))
+            Ok((assert_success(output.into()) == expected
+                && self.flux("health", &object.to_string()).unwrap() == for_flux)
+                .then_some(()))
         });
         found.unwrap_or_else(|error| panic!("{error:#}\n{}", self.object(name)));
     }
@@ -119,52 +206,20 @@ impl Fixture {
         }
     }
 
-    /// Deletes all objects, and creates them in `namespace` without UIDs, owners and status, on the same volumes.
-    fn export_and_import(&self, namespace: &str) {
-        self.patch("db", r#"{"spec":{"deletionProtection":false}}"#);
-        let export = |kinds| self.object(kinds)["items"].as_array().unwrap().clone();
-        let (pvcs, others) = (export("pvc"), RESTORED_KINDS.map(export));
-        self.kubectl("delete etcd db --cascade=foreground");
-        self.kubectl("delete etcdbackup,etcdrestore,etcdrole,etcduser --all --cascade=foreground");
-        self.wait_no_pods("db");
-        for pvc in &pvcs {
-            let (name, volume) = (
-                text(&pvc["metadata"]["name"]),
-                text(&pvc["spec"]["volumeName"]),
-            );
-            let patch = |spec: Value| {
-                self.kubectl(&format!(
-                    "patch pv {volume} --type=merge --patch={}",
-                    json!({ "spec": spec })
-                ))
-            };
-            // A volume that is released would be emptied.
-            patch(
-                json!({ "claimRef": { "name": "parked", "uid": null, "resourceVersion": null } }),
-            );
-            self.kubectl(&format!("delete pvc {name}"));
-            patch(json!({ "claimRef": { "namespace": namespace, "name": name } }));
-        }
-
-        if namespace != NS {
-            self.kubectl(&format!("create namespace {namespace}"));
-        }
-        for mut object in pvcs.into_iter().chain(others.concat()) {
-            let old = object["metadata"].take();
-            for field in ["name", "labels", "annotations", "finalizers"] {
-                object["metadata"][field] = old[field].clone();
-            }
-            object["metadata"]["namespace"] = json!(namespace);
-            object.as_object_mut().unwrap().remove("status");
-            if let Some(annotations) = object["metadata"]["annotations"].as_object_mut() {
-                annotations.retain(|key, _| !key.starts_with("pv.kubernetes.io/"));
-            }
-            self.try_apply(&object.to_string()).unwrap();
-        }
+    /// Reads with the certificate from before the first restore.
+    fn orders_in(&self, namespace: &str) -> String {
+        let flags = format!(
+            "--endpoints=https://db-client.{namespace}.svc:2379 --cacert=ca.crt --cert=tls.crt --key=tls.key"
+        );
+        self.shell(&format!(
+            "cd /tmp/db; etcdctl {flags} get --prefix orders/ --print-value-only"
+        ))
     }
 
-    /// The copy has the annotation of the last adoption.
-    fn continue_in_other_namespace(&self) {
+    fn continue_in_other_namespace(&self, uid: &str) {
+        self.kubectl(&format!(
+            "annotate etcd db --namespace=copy --overwrite cairn.dev/adopt={uid}"
+        ));
         let stalled = r#".status.conditions[?(@.type=="Stalled")]"#;
         let copy = "etcd/db --namespace=copy";
         let advice = self.k8s.wait_for("the advice", TIMEOUT, || {
@@ -179,12 +234,8 @@ impl Fixture {
         self.kubectl(&format!("wait {copy} --for=condition=Ready --timeout=8m"));
         self.wait_health(copy, "Healthy");
 
-        // The certificate is still that from before the first export.
-        let flags = "--endpoints=https://db-client.copy.svc:2379 --cacert=ca.crt --cert=tls.crt --key=tls.key";
-        let values = self.shell(&format!(
-            "cd /tmp/db; etcdctl {flags} get --prefix orders/ --print-value-only"
-        ));
-        assert_eq!(values.trim(), "2\n1");
+        assert_eq!(self.orders_in("copy"), "2\n1\n");
+        self.kubectl(&format!("patch {copy} --type=merge --patch={UNPROTECT}"));
         self.kubectl(&format!("delete {copy}"));
     }
 

@@ -1,0 +1,49 @@
+// Command cert-manager runs cert-manager's controllers for certificates of CA issuers. Its own main is in no published module.
+package main
+
+import (
+	"context"
+	"log"
+	"os"
+
+	"github.com/cert-manager/cert-manager/pkg/controller"
+	_ "github.com/cert-manager/cert-manager/pkg/controller/certificaterequests/approver"
+	_ "github.com/cert-manager/cert-manager/pkg/controller/certificaterequests/ca"
+	_ "github.com/cert-manager/cert-manager/pkg/controller/certificaterequests/selfsigned"
+	_ "github.com/cert-manager/cert-manager/pkg/controller/certificates/issuing"
+	_ "github.com/cert-manager/cert-manager/pkg/controller/certificates/keymanager"
+	_ "github.com/cert-manager/cert-manager/pkg/controller/certificates/readiness"
+	_ "github.com/cert-manager/cert-manager/pkg/controller/certificates/requestmanager"
+	_ "github.com/cert-manager/cert-manager/pkg/controller/certificates/trigger"
+	_ "github.com/cert-manager/cert-manager/pkg/controller/issuers"
+	_ "github.com/cert-manager/cert-manager/pkg/issuer/ca"
+	_ "github.com/cert-manager/cert-manager/pkg/issuer/selfsigned"
+)
+
+func main() {
+	log.Fatal(run(context.Background()))
+}
+
+func run(ctx context.Context) error {
+	factory, err := controller.NewContextFactory(ctx, controller.ContextOptions{Kubeconfig: os.Getenv("KUBECONFIG")})
+	if err != nil {
+		return err
+	}
+	ended := make(chan error)
+	for _, create := range controller.Known() {
+		created, err := create(factory)
+		if err != nil {
+			return err
+		}
+		go func() { ended <- created.Run(1, ctx) }()
+	}
+
+	// Only informers that a controller has asked for are started.
+	shared, err := factory.Build()
+	if err != nil {
+		return err
+	}
+	shared.SharedInformerFactory.Start(ctx.Done())
+	shared.KubeSharedInformerFactory.Start(ctx.Done())
+	return <-ended
+}
