@@ -748,7 +748,9 @@ async fn snapshot_installs_without_space_for_two_states() {
         assert!(began.elapsed() < TIMEOUT, "{}", servers[0].log());
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    assert!(servers[0].log().contains("saved a received snapshot"));
+    // The crash can lose lines that are still in the queue of the log. This one is written directly.
+    let log = servers[0].log();
+    assert!(log.contains("panic: applyBeforeOpenSnapshot"), "{log}");
 
     // The next start must install the snapshot, with too little free space for another copy of the data.
     servers[0].failpoints().at_start("");
