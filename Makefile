@@ -324,7 +324,9 @@ operator-faults: build tools ## Test the operator with LIVES=5000 random event s
 .PHONY: operator-e2e
 operator-e2e: build tools ## Test the operator on a real Kubernetes: node failures, volumes, damaged data, certificates, upgrades (an hour, root).
 	.ci/tools $(foreach commit,$(shell .ci/previous list | sed -n '$(if $(CAIRN_PREVIOUS),p,1p; $$p)'),cairn-$(commit) cairn-operator-$(commit))
-	cargo test $(CARGO_FLAGS) --test e2e_tests -- --ignored --nocapture --test-threads=1 operator::
+	.ci/tools neighbours
+	cargo test $(CARGO_FLAGS) --test e2e_tests -- --ignored --nocapture --test-threads=1 operator:: --skip operator::platform::
+	CAIRN_NETWORK=ipv6 cargo test $(CARGO_FLAGS) --test e2e_tests -- --ignored --nocapture operator::platform::
 
 .PHONY: operator-cost
 operator-cost: build tools ## Measure the operator's memory and requests with 200 clusters in the model and 20 at a real API server (eight minutes, root).
