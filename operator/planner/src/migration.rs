@@ -1,5 +1,7 @@
 //! A migration from a running etcd, the *source*: what is observed of it, and the steps that change it.
 
+pub mod policies;
+
 use std::collections::BTreeMap;
 
 use cutover::{Request, Status};
@@ -7,6 +9,7 @@ use k8s_openapi::api::{
     apps::v1::StatefulSet,
     core::v1::{Pod, Service},
     discovery::v1::EndpointSlice,
+    networking::v1::NetworkPolicy,
 };
 use kube::ResourceExt;
 
@@ -28,6 +31,8 @@ pub struct ObservedMigration {
     pub services: BTreeMap<String, Service>,
     /// The EndpointSlices that keep the names of the source's pods, by Service. An error is a lack of permission.
     pub pod_names: BTreeMap<String, Result<Option<EndpointSlice>, String>>,
+    /// The NetworkPolicies of the namespace, until writes are paused.
+    pub policies: Vec<NetworkPolicy>,
     /// The cluster IPs of the client Service.
     pub client_addresses: Vec<String>,
     /// Why the source's clients would refuse the certificate of the members.

@@ -6,6 +6,7 @@ use k8s_openapi::api::{
     apps::v1::StatefulSet,
     core::v1::{Pod, Secret, Service},
     discovery::v1::EndpointSlice,
+    networking::v1::NetworkPolicy,
 };
 use kube::{Api, Client, ResourceExt, api::ListParams, core::Selector};
 use planner::{
@@ -81,6 +82,15 @@ pub(super) async fn read_migration<E: Etcd>(
         source.pod_names.insert(service.name, slice);
     }
 
+    if source.follower.is_some() && phase != Some(MigrationPhase::CuttingOver) {
+        let policies: Api<NetworkPolicy> = Api::namespaced(client.clone(), &namespace);
+        source.policies = read(
+            "list NetworkPolicies",
+            policies.list(&ListParams::default()),
+        )
+        .await?
+        .items;
+    }
     if migrate.uses_tls() && observed.migration.follower.is_some() {
         observed.migration.certificate_problem =
             find_certificate_problem(client, observed, &migrate).await?;

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tower::{BoxError, Service};
 
-use crate::model::world::{CLUSTER_SCOPED, FaultKind, NAMESPACE, World};
+use crate::model::world::{CLUSTER_SCOPED, FaultKind, NAMESPACE, World, source::SOURCE};
 
 /// Plural, namespace (empty when there is none), name.
 pub type Key = (String, String, String);
@@ -108,6 +108,7 @@ pub fn api_version_and_kind(plural: &str) -> (&'static str, &'static str) {
         "pods" => ("v1", "Pod"),
         "poddisruptionbudgets" => ("policy/v1", "PodDisruptionBudget"),
         "networkpolicies" => ("networking.k8s.io/v1", "NetworkPolicy"),
+        "endpointslices" => ("discovery.k8s.io/v1", "EndpointSlice"),
         "nodes" => ("v1", "Node"),
         "storageclasses" => ("storage.k8s.io/v1", "StorageClass"),
         "events" => ("events.k8s.io/v1", "Event"),
@@ -159,9 +160,11 @@ impl Store {
             .take_while(move |((key_plural, ..), _)| key_plural == plural)
     }
 
-    /// All objects of a kind.
+    /// All objects of a kind, except those of a migration's source, which `source.rs` runs.
     pub fn list_objects(&self, plural: &str) -> Vec<Arc<Value>> {
-        let all = self.of_kind(plural);
+        let all = self
+            .of_kind(plural)
+            .filter(|((.., name), _)| !name.starts_with(SOURCE));
         all.map(|(_, object)| object.clone()).collect()
     }
 
@@ -553,7 +556,7 @@ fn convert_keyed_lists_to_maps(object: &mut Value) {
 }
 
 /// Applies a JSON merge patch (RFC 7386).
-fn merge_patch(target: &mut Value, patch: &Value) {
+pub fn merge_patch(target: &mut Value, patch: &Value) {
     let Value::Object(patch) = patch else {
         *target = patch.clone();
         return;
@@ -791,6 +794,11 @@ fn route_write(
     body: Value,
 ) -> ApiResponse {
     let (namespace, rest) = split_path(path);
+    let store = if query_parameter(query, "dryRun").is_empty() {
+        store
+    } else {
+        &mut store.clone()
+    };
     let key = |name: &str| (rest[0].to_owned(), namespace.to_owned(), name.to_owned());
     match (method, &rest[..]) {
         (&Method::POST, [plural]) => store.create(plural, namespace, body),

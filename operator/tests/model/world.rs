@@ -18,6 +18,7 @@ mod nodes;
 mod queries;
 mod servers;
 pub mod sites;
+pub mod source;
 pub mod version;
 
 use std::{
@@ -109,6 +110,8 @@ pub struct PodProcess {
     pub cluster_and_member_id: Option<(u64, u64)>,
     /// Whether its server runs as a standby, which has neither ID.
     is_standby: bool,
+    /// Set while its server copies the source of a migration.
+    follower: Option<source::Follower>,
     started_at_tick: u64,
     /// Whether it is behind a network partition: it runs, but the operator's side cannot reach it.
     pub is_partitioned: bool,
@@ -159,6 +162,7 @@ pub struct World {
     pub nodes: Nodes,
     pub archive: backups::Archive,
     pub sites: sites::Sites,
+    source: source::Source,
     /// The names of learners that never catch up.
     pub lagging_learners: BTreeSet<String>,
     /// The ID of the member that is being defragmented, and the tick at which that ends.
@@ -322,6 +326,7 @@ impl World {
         self.stop_removed_members();
         self.run_pods();
         self.tick_sites();
+        self.tick_source();
         self.update_pod_statuses();
         self.run_backups();
 

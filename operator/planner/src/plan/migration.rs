@@ -85,15 +85,10 @@ fn decide(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> 
         return None;
     }
 
-    if let Some(cluster_id) = &facts.cluster_id {
+    if facts.cluster_id.is_some() {
         // A cluster that had its data before, or from a backup, replaces nothing.
-        let is_stopped = observed
-            .migration
-            .replicas_before_stop(cluster_id)
-            .is_some();
         let phase = status.migration.as_ref().map(|migration| migration.phase);
-        if !is_stopped
-            && !services::is_any_moved(facts)
+        if !has_replaced_source(facts)
             && !matches!(
                 phase,
                 Some(MigrationPhase::CuttingOver | MigrationPhase::Completed)
@@ -117,6 +112,12 @@ fn decide(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> 
             update_first_member(facts)
         }
     }
+}
+
+/// Whether the source's objects show a cut-over to this cluster.
+fn has_replaced_source(facts: &Facts<'_>) -> bool {
+    let has_stopped = |id: &String| facts.observed.migration.replicas_before_stop(id).is_some();
+    facts.cluster_id.as_ref().is_some_and(has_stopped) || services::is_any_moved(facts)
 }
 
 fn complete(facts: &Facts<'_>, migration: &mut MigrationStatus) -> Option<Verdict> {
@@ -198,6 +199,27 @@ fn request(facts: &Facts<'_>) -> Option<String> {
     Some(value.chars().take(MAX_REQUEST_CHARS).collect())
 }
 
+/// After a lost status, the follower's attempt counts as that of the current request.
+fn current_cutover<'a>(
+    facts: &Facts<'_>,
+    follower: &Status,
+    migration: &'a mut MigrationStatus,
+) -> &'a mut Cutover {
+    migration.cutover.get_or_insert_with(|| Cutover {
+        request: request(facts).unwrap_or_default(),
+        attempt: follower.vote.attempt.into(),
+        ..Cutover::default()
+    })
+}
+
+/// Records that clients wait, and since when, so that the wait has a deadline.
+fn record_pause(facts: &Facts<'_>, follower: &Status, migration: &mut MigrationStatus) {
+    migration.phase = MigrationPhase::CuttingOver;
+    current_cutover(facts, follower, migration)
+        .paused_at
+        .get_or_insert(MicroTime(facts.observed.now));
+}
+
 fn continue_with(
     facts: &Facts<'_>,
     number: i64,
@@ -209,23 +231,14 @@ fn continue_with(
         return follow(facts, number, follower, migration);
     }
 
-    // After a lost status, the follower's attempt counts as that of the current request.
-    let cutover = migration.cutover.get_or_insert_with(|| Cutover {
-        request: request(facts).unwrap_or_default(),
-        attempt: attempt.into(),
-        ..Cutover::default()
-    });
+    if follower.is_pausing || follower.vote.is_holding() {
+        record_pause(facts, follower, migration);
+    }
+    let cutover = current_cutover(facts, follower, migration);
     cutover.final_revision = follower
         .vote
         .handover
         .map(|handover| handover.contents.revision);
-    let is_paused = follower.is_pausing || follower.vote.is_holding();
-    if is_paused {
-        migration.phase = MigrationPhase::CuttingOver;
-        cutover
-            .paused_at
-            .get_or_insert(MicroTime(facts.observed.now));
-    }
     if follower.vote.phase == Phase::Committed {
         services::record(facts, migration);
         let moving = services::move_services(facts, migration);
@@ -237,11 +250,10 @@ fn continue_with(
         .clusters
         .map(|clusters| clusters.target.to_string())
         .unwrap_or_default();
-    let is_stopping = facts
-        .observed
-        .migration
-        .replicas_before_stop(&target)
-        .is_some();
+    // If its chart was uninstalled, an abort would leave clients with no store at all.
+    let source = &facts.observed.migration;
+    let is_stopping = source.replicas_before_stop(&target).is_some()
+        || (follower.vote.is_holding() && source.stateful_set.is_none());
     if cutover.failure.is_none() && !is_stopping {
         let is_withdrawn = request(facts).as_ref() != Some(&cutover.request);
         let problem = follower
@@ -303,10 +315,7 @@ fn continue_with(
             "comparing the hashes of the copy and the source",
         );
     }
-    migration.phase = MigrationPhase::CuttingOver;
-    cutover
-        .paused_at
-        .get_or_insert(MicroTime(facts.observed.now));
+    record_pause(facts, follower, migration);
     ask(facts, number, Request::Pause { attempt }, "pausing writes")
 }
 
@@ -353,7 +362,7 @@ fn follow(
         .clusters
         .map(|clusters| clusters.target.to_string());
     if let Some(replicas) = target.and_then(|target| source.replicas_before_stop(&target)) {
-        migration.phase = MigrationPhase::CuttingOver;
+        record_pause(facts, follower, migration);
         return working(
             MigrationStep::StartSource(replicas),
             "aborted: starting the source again",
@@ -363,7 +372,7 @@ fn follow(
         return verdict;
     }
     if follower.is_fenced {
-        migration.phase = MigrationPhase::CuttingOver;
+        record_pause(facts, follower, migration);
         return working(Step::Wait, "aborted: lifting the fence");
     }
     if let Some(refusal) = services::find_refusal(facts) {
@@ -494,9 +503,12 @@ pub(super) fn find_problem(
     let observed = facts.observed;
     let source = &observed.migration;
     let set = &observed.spec.migrate()?.stateful_set;
-    let migration = status.migration.as_ref()?;
+    let Some(migration) = &status.migration else {
+        return services::find_unmoved(facts, None)
+            .filter(|_| facts.cluster_id.is_some() && !has_replaced_source(facts));
+    };
     if migration.phase == MigrationPhase::Completed {
-        return services::find_failure(facts, migration).or_else(|| {
+        return services::find_failure(facts, migration).or_else(|| services::find_unmoved(facts, Some(migration))).or_else(|| {
             let message = format!(
                 "the StatefulSet {set} of the old etcd was scaled up again. Its data stays fenced, and it gets no clients from \
                  the moved Services. Scale it to zero. {}",

@@ -366,3 +366,24 @@ fn removed_source_never_leads_to_an_empty_cluster() {
     run(&mut observed, 0);
     assert_eq!(stall_reason(&observed), "MigrationRemoved");
 }
+
+#[test]
+fn cutover_ends_although_the_stopped_source_is_uninstalled() {
+    let mut observed = requested();
+    run(&mut observed, UNTIL_STOP);
+    observed.migration.stateful_set = None;
+    assert_eq!(run(&mut observed, usize::MAX), ALL_STEPS[UNTIL_STOP..]);
+}
+
+#[test]
+fn fence_that_stays_is_reported_after_a_lost_status() {
+    let mut observed = requested();
+    run(&mut observed, UNTIL_STOP - 1);
+    follower(&mut observed).vote.phase = Phase::Aborted;
+    follower(&mut observed).is_fenced = true;
+    observed.status.migration = None;
+    run(&mut observed, 0);
+    observed.now += std::time::Duration::from_secs(60);
+    run(&mut observed, 0);
+    assert_eq!(stall_reason(&observed), "CutoverStuck");
+}

@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use k8s_openapi::{
     api::{
         core::v1::{Container, PodSpec},
-        networking::v1::{NetworkPolicy, NetworkPolicyPort},
+        networking::v1::NetworkPolicy,
     },
-    apimachinery::pkg::{apis::meta::v1::LabelSelector, util::intstr::IntOrString},
+    apimachinery::pkg::apis::meta::v1::LabelSelector,
 };
-use kube::core::{Selector, SelectorExt};
-use planner::names::{CLUSTER, COMPONENT, MEMBER_COMPONENT};
+use planner::{
+    migration::policies::{allowed_peers, selects},
+    names::{CLUSTER, COMPONENT, MEMBER_COMPONENT},
+};
 use serde_json::{Value, json};
 
 /// The pods of the source.
@@ -80,14 +82,11 @@ impl Pods<'_> {
         policies: &[NetworkPolicy],
         notes: &mut Vec<String>,
     ) -> Option<Value> {
-        let mut clients: Option<Vec<Value>> = None;
-        let mut is_open = false;
         for policy in policies {
             let (name, spec) = (
                 policy.metadata.name.as_deref().unwrap_or_default(),
                 policy.spec.clone().unwrap_or_default(),
             );
-            let selects_source = self.are_selected_by(&spec.pod_selector.unwrap_or_default());
             let targets = spec
                 .egress
                 .iter()
@@ -103,28 +102,9 @@ impl Pods<'_> {
                     self.successor
                 ));
             }
-            if !selects_source
-                || spec
-                    .policy_types
-                    .is_some_and(|types| !types.iter().any(|kind| kind == "Ingress"))
-            {
-                continue;
-            }
-
-            let clients = clients.get_or_insert_default();
-            for rule in spec.ingress.into_iter().flatten() {
-                let (ports, peers) = (
-                    rule.ports.unwrap_or_default(),
-                    rule.from.unwrap_or_default(),
-                );
-                if ports.is_empty() || ports.iter().any(|port| self.is_client_port(port)) {
-                    is_open |= peers.is_empty();
-                    clients.extend(peers.iter().map(|peer| json!(peer)));
-                }
-            }
         }
 
-        let mut clients = clients.filter(|_| !is_open)?;
+        let clients = allowed_peers(policies, &self.labels, self.spec, self.client_port)?;
         notes.push(format!(
             "spec.networkPolicy admits the same clients as the source does. \
              Let pods with the label {CLUSTER}={} reach the source",
@@ -132,29 +112,13 @@ impl Pods<'_> {
         ));
         // An empty list would admit all.
         if clients.is_empty() {
-            clients.push(json!({ "podSelector": self.members() }));
+            return Some(json!([{ "podSelector": self.members() }]));
         }
         Some(json!(clients))
     }
 
-    fn is_client_port(&self, rule: &NetworkPolicyPort) -> bool {
-        let mut ports = self.container.ports.iter().flatten();
-        rule.protocol
-            .as_ref()
-            .is_none_or(|protocol| protocol == "TCP")
-            && match &rule.port {
-                None => true,
-                Some(IntOrString::Int(first)) => {
-                    (*first..=rule.end_port.unwrap_or(*first)).contains(&self.client_port)
-                }
-                Some(IntOrString::String(name)) => ports.any(|port| {
-                    port.name.as_ref() == Some(name) && port.container_port == self.client_port
-                }),
-            }
-    }
-
     fn are_selected_by(&self, selector: &LabelSelector) -> bool {
-        Selector::try_from(selector.clone()).is_ok_and(|selector| selector.matches(&self.labels))
+        selects(selector, &self.labels)
     }
 
     fn members(&self) -> LabelSelector {

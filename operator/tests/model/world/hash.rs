@@ -30,6 +30,7 @@ impl Hash for World {
             nodes,
             archive,
             sites,
+            source,
             lagging_learners,
             defragmenting,
             client_schemes,
@@ -67,7 +68,7 @@ impl Hash for World {
 
         store.hash(state);
         // Not all of these types implement `Hash`, so their debug output is hashed.
-        let fields: [&dyn Debug; 30] = [
+        let fields: [&dyn Debug; 31] = [
             tick,
             disks,
             processes,
@@ -76,6 +77,7 @@ impl Hash for World {
             nodes,
             archive,
             sites,
+            source,
             lagging_learners,
             defragmenting,
             client_schemes,

@@ -316,7 +316,9 @@ impl World {
                 && !self.is_among(&self.slow_members, cluster, member)
         };
         !process.is_partitioned
-            && (process.is_standby || process.cluster_and_member_id.is_some_and(serves))
+            && (process.is_standby
+                || process.follower.is_some()
+                || process.cluster_and_member_id.is_some_and(serves))
     }
 
     pub(super) fn is_on_failed_node(&self, pod: &Value) -> bool {

@@ -168,10 +168,15 @@ impl Etcd for ModelEtcd {
 
     async fn ask_follower(
         &self,
-        _: &str,
-        _: Option<cutover::Request>,
+        address: &str,
+        request: Option<cutover::Request>,
     ) -> Result<cutover::Status, String> {
-        Err("no member of the model follows an etcd".to_owned())
+        self.call(
+            request.is_some(),
+            &format!("follower {request:?}"),
+            |world| world.ask_follower(address, request),
+        )
+        .await
     }
 
     async fn site_status(&self, address: &str, _: Duration) -> Result<SiteStatus, String> {

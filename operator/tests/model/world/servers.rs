@@ -98,6 +98,11 @@ impl World {
                         self.record_violation(format!("a record has another URL than {own_entry}"));
                         return;
                     }
+                    let follows = bootstrap_record.action == Action::New
+                        && flag_value(pod, "cairn-follow").is_some();
+                    if follows && !self.follow_until_committed(pod_uid) {
+                        return;
+                    }
                     self.initialize_member(bootstrap_record, &starting_pod, pvc_uid);
                 }
             }
@@ -237,7 +242,10 @@ impl World {
             self.record_violation("the token could be another cluster's".to_owned());
         }
 
-        let cluster_id = self.allocate_id();
+        let cluster_id = self
+            .source
+            .successor()
+            .unwrap_or_else(|| self.allocate_id());
         let member_id = self.allocate_id();
         let etcd_version = self
             .processes

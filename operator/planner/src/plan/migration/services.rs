@@ -9,7 +9,7 @@ use crate::{
         migration::{describe_service, move_patch, moved_selector, pod_names},
     },
     message::ConditionReason,
-    migration::{Step as MigrationStep, pod_names_slice, refusal},
+    migration::{Step as MigrationStep, pod_names_slice, policies::allowed_peers, refusal},
     names::{CLIENT_PORT, MIGRATE_TO},
     plan::{Facts, Step, Verdict, deferred},
 };
@@ -25,6 +25,7 @@ fn is_granted(facts: &Facts<'_>, object: &impl ResourceExt) -> bool {
 pub(super) fn find_refusal(facts: &Facts<'_>) -> Option<ConditionReason> {
     let problem = find_stateful_set_problem(facts)
         .or_else(|| find_service_problem(facts))
+        .or_else(|| find_access_problem(facts))
         .or_else(|| find_auth_problem(facts))
         .or_else(|| find_tls_problem(facts));
     problem.map(refusal)
@@ -88,6 +89,27 @@ fn find_service_problem(facts: &Facts<'_>) -> Option<String> {
             pod_names_slice(name)
         ))
     })
+}
+
+/// A NetworkPolicy may be all that guards the source.
+fn find_access_problem(facts: &Facts<'_>) -> Option<String> {
+    let (spec, source) = (&facts.observed.spec, &facts.observed.migration);
+    if !spec.network_policy.enabled || !spec.network_policy.client_from.is_empty() {
+        return None;
+    }
+    let pod = source.pods.first()?;
+    let (_, port) = spec.migrate()?.endpoints.first()?.rsplit_once(':')?;
+    allowed_peers(
+        &source.policies,
+        pod.labels(),
+        pod.spec.as_ref()?,
+        port.parse().unwrap_or(CLIENT_PORT),
+    )?;
+    Some(
+        "NetworkPolicies admit only some clients to the source, and this cluster would admit all. Name them in \
+         spec.networkPolicy.clientFrom, as 'kubectl cairn migrate --dry-run' does"
+            .to_owned(),
+    )
 }
 
 fn find_auth_problem(facts: &Facts<'_>) -> Option<String> {
@@ -201,6 +223,17 @@ pub(super) fn record(facts: &Facts<'_>, migration: &mut MigrationStatus) {
             .filter_map(|endpoint| endpoint.hostname.clone())
             .collect();
     }
+    if migration.pod_names.is_empty() {
+        let prefix = format!("{}-", migrate.stateful_set);
+        let pod_of = |url: &String| {
+            let name = url.split_once("://")?.1.split('.').next()?;
+            name.strip_prefix(&prefix)?
+                .parse::<u32>()
+                .ok()
+                .map(|_| name.to_owned())
+        };
+        migration.pod_names = migrate.endpoints.iter().filter_map(pod_of).collect();
+    }
 }
 
 fn due_step(
@@ -253,5 +286,40 @@ pub(super) fn find_failure(
         "clients of the old etcd do not reach this cluster: {}. This is retried",
         failed.message
     );
+    Some(ConditionReason::new("ServiceNotMoved", message))
+}
+
+/// Reports a Service of the spec that a running cluster may not move. After a lost status, only the source's objects
+/// show what was migrated, and their chart can replace them.
+pub(super) fn find_unmoved(
+    facts: &Facts<'_>,
+    migration: Option<&MigrationStatus>,
+) -> Option<ConditionReason> {
+    let observed = facts.observed;
+    let recorded = migration.map_or(&[][..], |migration| &migration.services);
+    let mut listed = observed.spec.migrate()?.services.iter();
+    let name = listed.find(|name| recorded.iter().all(|service| service.name != **name))?;
+
+    let problem = match observed
+        .migration
+        .services
+        .get(name)
+        .and_then(describe_service)
+    {
+        Some(service) if migration.is_none() => {
+            let labels = moved_selector(&observed.names, service.headless).into_iter();
+            let selector: Vec<String> = labels
+                .map(|(key, value)| format!("{key}={value}"))
+                .collect();
+            format!(
+                "nothing shows that it has replaced the source. If it has, run 'kubectl -n {} set selector service {name} {}'. \
+                 Otherwise remove spec.bootstrap.migrate",
+                observed.names.namespace,
+                selector.join(",")
+            )
+        }
+        _ => find_service_problem(facts)?,
+    };
+    let message = format!("clients of the old etcd do not reach this cluster: {problem}");
     Some(ConditionReason::new("ServiceNotMoved", message))
 }

@@ -178,7 +178,13 @@ fn overdue_work(
             Some(operation) => observed.now.duration_since(operation.started_at.0) > MAX_WAIT,
             None => lasting_status(facts, condition::ALL_MEMBERS_READY).is_some(),
         };
+    // The bootstrap of a migrated cluster is as old as its copy.
+    let cut_over_at = status
+        .migration
+        .as_ref()
+        .and_then(|migration| migration.cutover.as_ref()?.paused_at.as_ref());
     let is_untimed = is_migrating(status)
+        || cut_over_at.is_some_and(|time| observed.now.duration_since(time.0) < MAX_WAIT)
         || verdict
             .working
             .iter()
