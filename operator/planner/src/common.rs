@@ -126,9 +126,15 @@ impl Common {
     }
 
     /// Like [`Self::of`], with the operator's annotations for this kind of object.
-    pub fn of_kind(spec: &EtcdClusterSpec, names: &Names, kind: &str) -> Self {
+    pub fn of_kind(spec: &EtcdClusterSpec, names: &Names, kind: &str, name: &str) -> Self {
+        // The annotations of the spec are applied as they are.
+        let has_own_options = ARGO_OPTIONS
+            .iter()
+            .any(|(key, _)| spec.services.client.annotations.contains_key(*key))
+            && kind == Service::KIND
+            && name == names.client_service();
         Self {
-            is_protected: is_protected(spec, kind),
+            is_protected: is_protected(kind) && !has_own_options,
             namespace: (kind == PersistentVolumeClaim::KIND).then(|| names.namespace.clone()),
             ..Self::of(spec, names)
         }
@@ -151,7 +157,7 @@ impl Common {
 
     /// Like [`Self::of`], for one existing object. The client Service omits keys that `spec.services.client` sets.
     pub fn of_object(spec: &EtcdClusterSpec, names: &Names, kind: Kind, name: &str) -> Self {
-        let mut common = Self::of_kind(spec, names, kind.name());
+        let mut common = Self::of_kind(spec, names, kind.name(), name);
         if kind == Kind::Service && name == names.client_service() {
             let client = &spec.services.client;
             common
@@ -237,20 +243,17 @@ pub(crate) fn add_options(list: Option<&String>, needed: &[&str]) -> String {
 }
 
 /// All that members need: it has no owner between the restore of a namespace and the adoption.
-fn is_protected(spec: &EtcdClusterSpec, kind: &str) -> bool {
-    match kind {
-        // The annotations of the spec are applied as they are.
-        Service::KIND => !ARGO_OPTIONS
-            .iter()
-            .any(|(key, _)| spec.services.client.annotations.contains_key(*key)),
+fn is_protected(kind: &str) -> bool {
+    matches!(
+        kind,
         ConfigMap::KIND
-        | NetworkPolicy::KIND
-        | PersistentVolumeClaim::KIND
-        | PodDisruptionBudget::KIND
-        | Secret::KIND
-        | StatefulSet::KIND => true,
-        _ => false,
-    }
+            | NetworkPolicy::KIND
+            | PersistentVolumeClaim::KIND
+            | PodDisruptionBudget::KIND
+            | Secret::KIND
+            | Service::KIND
+            | StatefulSet::KIND
+    )
 }
 
 /// Whether an object may need a patch. Most clusters have no common labels, so this check avoids most allocations.

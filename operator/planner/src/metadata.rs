@@ -35,12 +35,7 @@ pub fn is_labelled(metadata: &ObjectMeta, names: &Names) -> bool {
 /// Whether an object has yet to get its owner: one of an adopted cluster, or a shared one that was restored alone. The
 /// object of a member may be from before its removal.
 pub fn is_adopted_orphan(metadata: &ObjectMeta, names: &Names) -> bool {
-    let is_shared = |name: &str| {
-        names
-            .member_number(name)
-            .or(names.member_number_from_secret(name))
-            .is_none()
-    };
+    let is_shared = |name: &str| names.member_number_from_object(name).is_none();
     metadata.owner_references.as_ref().is_none_or(Vec::is_empty)
         && is_labelled(metadata, names)
         && (names.label_uid != names.uid || metadata.name.as_deref().is_some_and(is_shared))

@@ -288,6 +288,12 @@ impl Names {
         self.member_number(secret.strip_suffix("-tls")?)
     }
 
+    /// The number of the member that an object with this name belongs to.
+    pub(crate) fn member_number_from_object(&self, name: &str) -> Option<i64> {
+        self.member_number(name)
+            .or_else(|| self.member_number_from_secret(name))
+    }
+
     /// The Secret with the client certificate and CA bundle for applications.
     pub fn client_secret(&self) -> String {
         format!("{}-client-tls", self.cluster)

@@ -469,15 +469,15 @@ fn suspend_reconciliation(facts: &Facts<'_>) -> Option<Verdict> {
 
 /// Handles objects that have a name which the cluster needs. Certificates are still renewed meanwhile.
 fn resolve_name_conflicts(facts: &Facts<'_>) -> Option<Verdict> {
-    let Some(mut verdict) = resolve_conflicts(facts) else {
+    let Some(verdict) = resolve_conflicts(facts) else {
         return origin::await_volumes(facts);
     };
-    verdict.step = returned::isolation_step(facts).unwrap_or(verdict.step);
     Some(with_urgent_step(facts, verdict))
 }
 
 /// Replaces the verdict's step with a certificate renewal, if one is due. A cluster that the operator otherwise leaves
-/// alone needs this, because its certificates would expire. It also needs the budget that protects deleted volumes.
+/// alone needs this, because its certificates would expire. It also needs the budget that protects deleted volumes,
+/// and its clients must not reach a member that a backup has brought back.
 fn with_urgent_step(facts: &Facts<'_>, verdict: Verdict) -> Verdict {
     let renewal_step = renew_certificates(facts).filter(|_| is_tls_mode_known(facts));
     let budget_step = storage::terminating_volumes(facts).and_then(|_| {
@@ -486,6 +486,7 @@ fn with_urgent_step(facts: &Facts<'_>, verdict: Verdict) -> Verdict {
     Verdict {
         step: budget_step
             .or(renewal_step.map(Step::Certificates))
+            .or_else(|| returned::isolation_step(facts))
             .unwrap_or(verdict.step),
         ..verdict
     }

@@ -121,7 +121,13 @@ impl<E: Etcd> Executor<'_, E> {
         observed: &Observed,
         mut object: K,
     ) -> Result<Outcome, Error> {
-        Common::of_kind(&observed.spec, &observed.names, &K::kind(&())).add_to(object.meta_mut());
+        Common::of_kind(
+            &observed.spec,
+            &observed.names,
+            &K::kind(&()),
+            &object.name_any(),
+        )
+        .add_to(object.meta_mut());
         let action = format!("create {} {}", K::kind(&()), object.name_any());
         let api: Api<K> = self.api(observed);
         let parameters = post_params();
@@ -211,7 +217,13 @@ impl<E: Etcd> Executor<'_, E> {
         let parameters = post_params();
         let name = object.name_any();
         let mut object = object.clone();
-        Common::of_kind(&observed.spec, &observed.names, &K::kind(&())).add_to(object.meta_mut());
+        Common::of_kind(
+            &observed.spec,
+            &observed.names,
+            &K::kind(&()),
+            &object.name_any(),
+        )
+        .add_to(object.meta_mut());
         let write = async {
             let written = api.replace(&name, &parameters, &object).await;
             written.map_err(api_error(action))

@@ -1222,3 +1222,29 @@ fn deletion_waits_only_for_feasible_backup() {
         assert!(object_or_null(&world, "persistentvolumeclaims", "db-backup").is_object());
     }
 }
+
+#[test]
+fn cluster_that_is_rebuilt_from_its_archive_repeats_no_restore() {
+    let mut spec = backup_spec_with_replicas(1);
+    set_existing_backup_policy(&mut spec, ExistingBackupPolicy::Restore);
+    let wait = Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_continue();
+    let sync = Action::ChangeWorld(|world| {
+        REQUEST_RESTORE.apply_to(world);
+        world
+            .store
+            .change("etcdrestores", NAMESPACE, "undo", |request| {
+                request["metadata"]["labels"] =
+                    json!({ "kustomize.toolkit.fluxcd.io/name": "prod" });
+            });
+    });
+    let scenario = vec![
+        PUT_BACKUP_IN_ARCHIVE,
+        Action::CreateCluster(spec).then_continue(),
+        REQUEST_RESTORE.then_wait_for(RESTORE_FAILED),
+        wait,
+        sync.then_wait_for(RESTORE_FAILED),
+        REQUEST_RESTORE.then_wait_for(RESTORE_COMPLETED),
+        WAIT_UNTIL_SETTLED,
+    ];
+    assert_eq!(count_cluster_starts(&scenario).restored, 2);
+}

@@ -338,3 +338,18 @@ fn new_default_size_is_only_for_new_clusters() {
         format!("{}Mi", 4 * 2048 + 512)
     );
 }
+
+#[test]
+fn options_of_the_client_service_leave_the_peer_service_protected() {
+    const OPTIONS: &str = "argocd.argoproj.io/sync-options";
+    let mut spec = spec_with_replicas(1);
+    spec.services
+        .client
+        .annotations
+        .insert(OPTIONS.into(), "Prune=false".into());
+    run_scenario(&vec![
+        Action::CreateCluster(spec).then_wait_for(Expect::Ready),
+        IMPORT,
+        PRUNE,
+    ]);
+}

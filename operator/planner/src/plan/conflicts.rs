@@ -34,9 +34,7 @@ fn conflicting_objects<'a>(facts: &Facts<'a>) -> impl Iterator<Item = &'a Foreig
     let names = &facts.observed.names;
     let members = &facts.observed.members;
     let has_unused_name = |object: &Foreign| {
-        let number = names
-            .member_number(&object.name)
-            .or_else(|| names.member_number_from_secret(&object.name));
+        let number = names.member_number_from_object(&object.name);
         number.is_some_and(|number| !members.get(&number).is_some_and(is_deployed))
     };
     let is_cluster_deployed = has_deployed_members(facts);

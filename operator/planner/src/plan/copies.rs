@@ -20,6 +20,13 @@ use crate::{
 
 /// Velero's label on all that it restores, also on objects from before the annotation existed.
 const VELERO_RESTORE: &str = "velero.io/restore-name";
+/// The labels or annotations with which Argo CD, Flux and Helm mark their objects.
+const GIT_MARKS: [&str; 4] = [
+    "argocd.argoproj.io/tracking-id",
+    "app.kubernetes.io/instance",
+    "kustomize.toolkit.fluxcd.io/name",
+    "meta.helm.sh/release-name",
+];
 /// The cluster lists this many restores.
 const MAX_LISTED: usize = 100;
 
@@ -27,6 +34,11 @@ pub(super) fn is_copy(request: &impl Request) -> bool {
     let original = request.annotations().get(REQUEST_UID);
     original.is_some_and(|uid| Some(uid) != request.meta().uid.as_ref())
         || request.labels().contains_key(VELERO_RESTORE)
+}
+
+pub(super) fn is_from_git(request: &EtcdRestore) -> bool {
+    let mut keys = request.labels().keys().chain(request.annotations().keys());
+    keys.any(|key| GIT_MARKS.contains(&key.as_str()))
 }
 
 pub(super) fn was_completed(facts: &Facts<'_>, request: &EtcdRestore) -> bool {

@@ -53,6 +53,8 @@ const DEFAULT_MAX_DOWNTIME: Duration = Duration::from_secs(900);
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(3600);
 /// An EtcdRestore that is created this soon after an adoption counts as one of the earlier cluster.
 const ADOPTION_GRACE: Duration = Duration::from_secs(60);
+/// The same for one from Git, after the cluster was created from a backup. A sync may wait for many other things.
+const SYNC_GRACE: Duration = Duration::from_secs(24 * 3600);
 /// The safety backup is skipped if the cluster has had no quorum for this long.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long clients wait for users and roles to be applied. Then they are served, although `Ready` stays false.
@@ -273,6 +275,11 @@ pub(super) fn find_staleness(facts: &Facts<'_>, request: &EtcdRestore) -> Option
         .status
         .condition(condition::CLUSTER_ID_CONSISTENT)
         .filter(|_| observed.names.is_adopted());
+    // An archive does not have the list of completed restores.
+    let follows_rebuild = |grace| {
+        let rebuilt_at = observed.status.created_from_backup_at.as_ref();
+        rebuilt_at.is_some_and(|rebuilt| created <= saturating_add(rebuilt.0, grace))
+    };
     let reason = if copies::is_copy(request) || copies::was_completed(facts, request) {
         "this is a copy of an earlier EtcdRestore, and does not run again. To repeat that, create a new one with another name"
     } else if adopted_at.is_some_and(|adopted| {
@@ -281,6 +288,10 @@ pub(super) fn find_staleness(facts: &Facts<'_>, request: &EtcdRestore) -> Option
         "the cluster has just adopted its data, which may have been restored already. If not, create this again in a minute"
     } else if facts.cluster_id.is_none() || Some(created) <= observed.backups.created {
         "the cluster did not exist yet: use spec.bootstrap.restore to create a cluster from a backup"
+    } else if follows_rebuild(SYNC_GRACE) && copies::is_from_git(request) {
+        "the cluster was created from a backup, which may be later than this request from Git. To run it all the same, create it with kubectl"
+    } else if follows_rebuild(ADOPTION_GRACE) {
+        "the cluster has just been created from a backup, which may be later than this request. If not, create this again in a minute"
     } else if is_overdue(facts, request) {
         "the restore did not begin within an hour: create it again"
     } else {

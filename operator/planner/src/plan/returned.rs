@@ -38,16 +38,33 @@ pub(super) fn report_older_data(facts: &Facts<'_>) -> Option<Verdict> {
         let returned = facts
             .voter_numbers()
             .filter(|number| *number < successor && created_at(*number) > Some(created));
-        let returned: Vec<String> = returned
-            .map(|number| observed.names.member(number))
-            .collect();
-        (!returned.is_empty()).then(|| (observed.names.member(successor), returned.join(" ")))
+        let returned: Vec<i64> = returned.collect();
+        (!returned.is_empty()).then_some((successor, returned))
     })?;
+
+    // Behind one Service, both would accept writes.
+    let successor_pod = observed.members.get(&successor)?.pod.as_ref();
+    let does_successor_serve =
+        successor_pod.is_some_and(|pod| pod.serving && pod.ready) && facts.is_healthy(successor);
+    let isolation = returned
+        .iter()
+        .filter(|_| does_successor_serve)
+        .find_map(|number| remove_from_service(*number, observed.members.get(number)?));
+
+    let successor = observed.names.member(successor);
+    let returned: Vec<String> = returned
+        .iter()
+        .map(|number| observed.names.member(*number))
+        .collect();
+    let returned = returned.join(" ");
     let message = format!(
-        "the PVC {successor} has later data than the restored members, which serve clients now. To continue with the later \
+        "the PVC {successor} has later data than the restored members, which clients may have used. To continue with the later \
          data, run 'kubectl -n {} delete pvc,statefulset,configmap {returned}'. To give it up, add {successor} to the \
          cluster's annotation {REPLACE}",
         observed.names.namespace
     );
-    Some(Verdict::stalled("OlderDataRestored", message))
+    Some(Verdict {
+        step: isolation.unwrap_or(Step::Rest),
+        ..Verdict::stalled("OlderDataRestored", message)
+    })
 }

@@ -605,6 +605,13 @@ const TABLES: &[TruthTable] = &[
             (|observed| unlist_last_member(observed, 90), NO_DECISION),
             (
                 |observed| unlist_last_member(observed, 1),
+                step("UnserveSet").stalled("OlderDataRestored"),
+            ),
+            (
+                |observed| {
+                    unlist_last_member(observed, 1);
+                    response_mut(observed, OTHER_FOLLOWER).leader = 0;
+                },
                 step("Rest").stalled("OlderDataRestored"),
             ),
             (
