@@ -140,4 +140,10 @@ pub struct SourceService {
     pub headless: bool,
     /// Its port for clients.
     pub port: i32,
+    /// The port of the nodes that leads there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_port: Option<i32>,
+    /// Whether it has a load balancer or external IPs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub external: Option<bool>,
 }

@@ -4,7 +4,7 @@ kind: CustomResourceDefinition
 metadata:
   annotations:
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
-    cairn.dev/schema: "17"
+    cairn.dev/schema: "18"
     kustomize.toolkit.fluxcd.io/prune: disabled
   name: etcdclusters.cairn.dev
 spec:
@@ -4657,12 +4657,21 @@ spec:
                     items:
                       description: A Service of the source.
                       properties:
+                        external:
+                          description: Whether it has a load balancer or external IPs.
+                          nullable: true
+                          type: boolean
                         headless:
                           description: Whether it has no cluster IP.
                           type: boolean
                         name:
                           description: Its name.
                           type: string
+                        nodePort:
+                          description: The port of the nodes that leads there.
+                          format: int32
+                          nullable: true
+                          type: integer
                         port:
                           description: Its port for clients.
                           format: int32

@@ -36,6 +36,8 @@ pub const TEMPLATE_SINCE: &str = "cairn.dev/template-since";
 pub const RESTART: &str = "cairn.dev/restart";
 /// Annotation with the ID of a superseded cluster. Its members then set their data aside, and become a standby.
 pub const REJOIN: &str = "cairn.dev/rejoin";
+/// Annotation on an EtcdCluster: the ID of the cluster that its demotion is meant for.
+pub const DEMOTE: &str = "cairn.dev/demote";
 /// Annotation of a bootstrap record: UID of the PVC that it was written for. If the PVC has another UID, the volume was
 /// replaced, and the operator does not rewrite the record.
 pub const VOLUME_UID: &str = "cairn.dev/volume-uid";
@@ -135,6 +137,8 @@ pub const FINAL_BACKUP_FINALIZER: &str = "cairn.dev/final-backup";
 
 /// Label of another etcd's StatefulSet and Services: the EtcdCluster that may stop and change them.
 pub const MIGRATE_TO: &str = "cairn.dev/migrate-to";
+/// Annotation on a moved Service that was created again without its load balancer or external IPs.
+pub const LOST_ADDRESS: &str = "cairn.dev/lost-address";
 /// Annotation of an EtcdCluster that migrates: each new value triggers one cut-over, and removing it aborts that.
 pub const CUTOVER: &str = "cairn.dev/cutover";
 /// Annotation of the StatefulSet that a cut-over has stopped: the ID of the etcd cluster that replaces it.

@@ -4,7 +4,7 @@ kind: CustomResourceDefinition
 metadata:
   annotations:
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
-    cairn.dev/schema: "17"
+    cairn.dev/schema: "18"
     kustomize.toolkit.fluxcd.io/prune: disabled
   name: etcdrestores.cairn.dev
 spec:

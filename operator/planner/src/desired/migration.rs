@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use crate::{
     common::{SYNC_OPTIONS, add_options},
     migration::pod_names_slice,
-    names::{CLIENT_PORT, CLUSTER, MIGRATE_TO, Names, SERVING_LABEL},
+    names::{CLIENT_PORT, CLUSTER, LOST_ADDRESS, MIGRATE_TO, Names, SERVING_LABEL},
 };
 
 use super::{Desired, SECRET_MODE, SpecError, parse_object};
@@ -28,7 +28,7 @@ const CLIENT_PORT_NAME: &str = "client";
 /// Annotations that keep Helm, Argo CD and Flux from deleting a Service when its chart is switched off.
 const KEEP_ANNOTATIONS: [(&str, &str); 3] = [
     ("helm.sh/resource-policy", "keep"),
-    (SYNC_OPTIONS, "Prune=false"),
+    (SYNC_OPTIONS, "Prune=false,Delete=false"),
     ("kustomize.toolkit.fluxcd.io/prune", "disabled"),
 ];
 
@@ -57,10 +57,16 @@ pub fn describe_service(service: &Service) -> Option<SourceService> {
                 .as_ref()
                 .is_some_and(|name| name.contains(CLIENT_PORT_NAME))
     };
+    let port = ports.iter().find(is_for_clients)?;
+    let is_external = spec.type_.as_deref() == Some("LoadBalancer") || spec.external_ips.is_some();
     Some(SourceService {
         name: service.name_any(),
         headless: spec.cluster_ip.as_deref() == Some("None"),
-        port: ports.iter().find(is_for_clients)?.port,
+        port: port.port,
+        node_port: port
+            .node_port
+            .filter(|_| spec.type_.as_deref() == Some("NodePort")),
+        external: is_external.then_some(true),
     })
 }
 
@@ -90,7 +96,10 @@ pub fn move_patch(names: &Names, service: &Service, recorded: &SourceService) ->
     selector_patch.extend(selector.into_iter().map(|(key, value)| (key, Some(value))));
     let is_new = |(key, _): &(&str, &str)| !service.annotations().contains_key(*key);
     let mut annotations: BTreeMap<_, _> = KEEP_ANNOTATIONS.into_iter().filter(is_new).collect();
-    let options = add_options(service.annotations().get(SYNC_OPTIONS), &["Prune=false"]);
+    let options = add_options(
+        service.annotations().get(SYNC_OPTIONS),
+        &["Prune=false", "Delete=false"],
+    );
     annotations.insert(SYNC_OPTIONS, &options);
     Some(json!({
         "metadata": {
@@ -135,13 +144,15 @@ pub fn pod_names(
 impl Desired<'_> {
     /// A moved Service that was deleted. Like the original, it does not belong to the cluster.
     pub fn recreated_service(&self, recorded: &SourceService) -> Result<Service, SpecError> {
-        let port =
-            json!({ "name": CLIENT_PORT_NAME, "port": recorded.port, "targetPort": CLIENT_PORT });
+        let port = json!({ "name": CLIENT_PORT_NAME, "port": recorded.port, "targetPort": CLIENT_PORT, "nodePort": recorded.node_port });
+        // A new load balancer would have another address, and could be public without the chart's settings.
+        let annotations = recorded.external.map(|_| json!({ LOST_ADDRESS: "true" }));
         parse_object(
             "the Service",
             json!({
-                "metadata": { "name": recorded.name, "labels": { MIGRATE_TO: self.names.cluster } },
+                "metadata": { "name": recorded.name, "labels": { MIGRATE_TO: self.names.cluster }, "annotations": annotations },
                 "spec": {
+                    "type": recorded.node_port.map(|_| "NodePort"),
                     "clusterIP": recorded.headless.then_some("None"),
                     "selector": moved_selector(self.names, recorded.headless),
                     "ports": [port],

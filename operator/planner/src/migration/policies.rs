@@ -1,4 +1,4 @@
-//! Who may call the source, according to the NetworkPolicies of its namespace.
+//! Which clients may call the source, according to the NetworkPolicies of its namespace.
 
 use std::collections::BTreeMap;
 

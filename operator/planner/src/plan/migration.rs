@@ -508,7 +508,7 @@ pub(super) fn find_problem(
             .filter(|_| facts.cluster_id.is_some() && !has_replaced_source(facts));
     };
     if migration.phase == MigrationPhase::Completed {
-        return services::find_failure(facts, migration).or_else(|| services::find_unmoved(facts, Some(migration))).or_else(|| {
+        return services::find_failure(facts, migration).or_else(|| services::find_unmoved(facts, Some(migration))).or_else(|| services::find_lost_address(facts)).or_else(|| {
             let message = format!(
                 "the StatefulSet {set} of the old etcd was scaled up again. Its data stays fenced, and it gets no clients from \
                  the moved Services. Scale it to zero. {}",

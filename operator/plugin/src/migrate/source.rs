@@ -33,6 +33,30 @@ const NUMERIC_FLAGS: [(&str, &str); 5] = [
     ("heartbeat-interval", "heartbeatInterval"),
     ("election-timeout", "electionTimeout"),
 ];
+/// The other flags that the spec takes over.
+const OTHER_FLAGS: [&str; 4] = [
+    "auth-token",
+    "auto-compaction-mode",
+    "auto-compaction-retention",
+    "client-cert-auth",
+];
+/// How the flags begin that the operator has its own values for.
+const MEMBER_FLAGS: [&str; 11] = [
+    "advertise-",
+    "cert-file",
+    "data-dir",
+    "initial-",
+    "key-file",
+    "listen-",
+    "name",
+    "peer-",
+    "root-password",
+    "trusted-ca-file",
+    "wal-dir",
+];
+/// The labels that Kubernetes adds to each pod of a StatefulSet.
+const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
+const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
 
 /// Where the source has a password or a key.
 #[derive(Debug, PartialEq, Eq)]
@@ -96,6 +120,42 @@ impl<'a> Etcd<'a> {
             Credential::Literal(value) => Some(value),
             Credential::Entry { .. } => None,
         }
+    }
+
+    /// The names of flags and variables that the spec does not get. Their values may be secret.
+    fn other_settings(&self) -> Vec<&str> {
+        let arguments = self
+            .container
+            .command
+            .iter()
+            .chain(&self.container.args)
+            .flatten();
+        let flags = arguments
+            .flat_map(|argument| argument.split_whitespace())
+            .filter_map(|word| word.split('=').next());
+        let variables = self
+            .container
+            .env
+            .iter()
+            .flatten()
+            .map(|variable| variable.name.as_str());
+        let is_left = |name: &str| {
+            let flag = name.to_lowercase().replace('_', "-");
+            let has_field = OTHER_FLAGS.contains(&flag.as_str())
+                || NUMERIC_FLAGS.iter().any(|(known, _)| *known == flag);
+            let is_taken = has_field && self.flag(&flag).is_some();
+            !flag.is_empty()
+                && !is_taken
+                && !MEMBER_FLAGS.iter().any(|start| flag.starts_with(start))
+        };
+        let words = flags.chain(variables);
+        words
+            .filter(|word| {
+                word.strip_prefix("--")
+                    .or(word.strip_prefix("ETCD_"))
+                    .is_some_and(is_left)
+            })
+            .collect()
     }
 
     fn variable(&self, name: &str) -> Option<Credential> {
@@ -232,6 +292,14 @@ impl<'a> Etcd<'a> {
                 Ok(hours) => json!({ "retention": format!("{hours}h") }),
                 Err(_) => json!({ "retention": retention }),
             };
+        }
+
+        let others = self.other_settings();
+        if !others.is_empty() {
+            notes.push(format!(
+                "these settings are not taken over: {}. Set those that you need in spec.etcd",
+                others.join(", ")
+            ));
         }
 
         // Bitnami's image reads a file in this folder without a flag.
@@ -374,7 +442,11 @@ fn storage(spec: &StatefulSetSpec, quota: Option<String>) -> Value {
 }
 
 /// The Services that lead clients to the pods.
-fn find_services(spec: &StatefulSetSpec, services: &[Service]) -> Vec<SourceService> {
+fn find_services(
+    set_name: &str,
+    spec: &StatefulSetSpec,
+    services: &[Service],
+) -> Vec<SourceService> {
     let labels = spec
         .template
         .metadata
@@ -388,9 +460,13 @@ fn find_services(spec: &StatefulSetSpec, services: &[Service]) -> Vec<SourceServ
             .and_then(|spec| spec.selector.as_ref());
         selector.is_some_and(|selector| {
             !selector.is_empty()
-                && selector
-                    .iter()
-                    .all(|(key, value)| labels.get(key) == Some(value))
+                && selector.iter().all(|(key, value)| match key.as_str() {
+                    POD_NAME => value
+                        .rsplit_once('-')
+                        .is_some_and(|(set, _)| set == set_name),
+                    POD_INDEX => selector.len() > 1,
+                    _ => labels.get(key) == Some(value),
+                })
         })
     };
     services
@@ -428,7 +504,7 @@ pub fn propose(
         .context("no container of the StatefulSet has --listen-client-urls")?;
 
     let (mut notes, mut credentials) = (Vec::new(), Vec::new());
-    let services = find_services(set_spec, services);
+    let services = find_services(&set_name, set_spec, services);
     let service_names: Vec<&String> = services.iter().map(|service| &service.name).collect();
     let mut spec = json!({
         // The next odd number.
@@ -461,6 +537,18 @@ pub fn propose(
     }
     if let Some(class) = spec["storage"]["storageClassName"].as_str() {
         notes.push(format!("if the StorageClass {class} comes with the source's chart, as Mayastor's does, keep it or set another one"));
+    }
+    let annotations = set_spec
+        .template
+        .metadata
+        .iter()
+        .flat_map(|metadata| metadata.annotations.iter().flatten());
+    let keys: Vec<&str> = annotations
+        .map(|(key, _)| key.as_str())
+        .filter(|key| !key.starts_with("checksum/"))
+        .collect();
+    if !keys.is_empty() {
+        notes.push(format!("these annotations are not taken over: {}. Set those that you need in spec.pod.annotations", keys.join(", ")));
     }
     notes.push("snapshots of the source's chart end with it: set spec.backup".to_owned());
 
@@ -495,18 +583,20 @@ mod tests {
         let set = from_value(json!({
             "metadata": { "name": "etcd", "namespace": "prod" },
             "spec": { "replicas": 2, "serviceName": "pods", "selector": {}, "template": {
-                "metadata": { "labels": { "app": "etcd" } },
+                "metadata": { "labels": { "app": "etcd" }, "annotations": { "mesh/inject": "false" } },
                 "spec": { "containers": [{ "name": "sidecar" }, container], "volumes": volumes },
             } },
         }));
-        let service = |name: &str, app: &str, port: i32| {
-            let spec = json!({ "selector": { "app": app }, "ports": [{ "port": port }] });
+        let service = |name: &str, selector: Value, port: i32| {
+            let spec = json!({ "selector": selector, "ports": [{ "port": port }] });
             from_value(json!({ "metadata": { "name": name }, "spec": spec })).unwrap()
         };
         let services = [
-            service("etcd", "etcd", 2379),
-            service("metrics", "etcd", 9090),
-            service("other", "x", 2379),
+            service("etcd", json!({ "app": "etcd" }), 2379),
+            service("metrics", json!({ "app": "etcd" }), 9090),
+            service("other", json!({ "app": "x" }), 2379),
+            service("first", json!({ POD_NAME: "etcd-0" }), 2379),
+            service("events", json!({ POD_NAME: "etcd-events-0" }), 2379),
         ];
         propose(&args, &set.unwrap(), &services, &[])
     }
@@ -563,7 +653,26 @@ mod tests {
             migrate["endpoints"][1],
             "http://etcd-1.pods.prod.svc.example.org:2379"
         );
-        assert_eq!(migrate["services"], json!(["etcd"]));
+        assert_eq!(migrate["services"], json!(["etcd", "first"]));
+    }
+
+    #[test]
+    fn settings_that_stay_behind_are_named() {
+        let container = json!({
+            "name": "etcd",
+            "args": ["--listen-client-urls=http://0.0.0.0:2379", "--max-txn-ops=500", "--client-crl-file=/crl"],
+            "env": [{ "name": "ETCD_QUOTA_BACKEND_BYTES", "valueFrom": { "configMapKeyRef": { "name": "a", "key": "b" } } }],
+        });
+        let notes = propose_for("db", container, json!([]))
+            .unwrap()
+            .notes
+            .join("\n");
+        for named in [
+            ": --client-crl-file, ETCD_QUOTA_BACKEND_BYTES.",
+            ": mesh/inject.",
+        ] {
+            assert!(notes.contains(named), "{notes}");
+        }
     }
 
     #[test]

@@ -91,6 +91,35 @@ fn cutover_does_not_open_a_guarded_source_to_all() {
 }
 
 #[test]
+fn uninstalled_service_keeps_its_node_port_and_reports_its_load_balancer() {
+    fn expose(world: &mut World, kind: &str) {
+        world
+            .store
+            .change("services", NAMESPACE, SOURCE, |service| {
+                service["spec"]["type"] = json!(kind);
+                service["spec"]["ports"][0]["nodePort"] = json!(32379);
+            });
+    }
+    let has_node_port = Expect::Predicate(|world| {
+        let service = world.store.get("services", NAMESPACE, SOURCE);
+        service.is_some_and(|service| {
+            service["spec"]["type"] == "NodePort"
+                && service["spec"]["ports"][0]["nodePort"] == 32379
+        })
+    });
+    let uninstall = || Action::ChangeWorld(|world| world.uninstall_chart(false));
+    let mut scenario = follow_source();
+    scenario.extend([
+        Action::ChangeWorld(|world| expose(world, "NodePort")).then_continue(),
+        CUT_OVER.then_wait_for(Expect::Ready),
+        uninstall().then_wait_for(has_node_port),
+        Action::ChangeWorld(|world| expose(world, "LoadBalancer")).then_wait_for(Expect::Ready),
+        uninstall().then_wait_for(Expect::Stalled("ServiceNotMoved")),
+    ]);
+    run_scenario(&scenario);
+}
+
+#[test]
 fn chart_of_the_source_costs_neither_writes_nor_clients() {
     let runs = number_from_env("CAIRN_LIVES", DEFAULT_RUNS).div_ceil(2);
     play_seeds(runs, |seed| {

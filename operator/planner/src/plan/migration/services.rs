@@ -10,7 +10,7 @@ use crate::{
     },
     message::ConditionReason,
     migration::{Step as MigrationStep, pod_names_slice, policies::allowed_peers, refusal},
-    names::{CLIENT_PORT, MIGRATE_TO},
+    names::{CLIENT_PORT, LOST_ADDRESS, MIGRATE_TO},
     plan::{Facts, Step, Verdict, deferred},
 };
 
@@ -321,5 +321,17 @@ pub(super) fn find_unmoved(
         _ => find_service_problem(facts)?,
     };
     let message = format!("clients of the old etcd do not reach this cluster: {problem}");
+    Some(ConditionReason::new("ServiceNotMoved", message))
+}
+
+/// Reports a Service that clients outside of Kubernetes no longer reach.
+pub(super) fn find_lost_address(facts: &Facts<'_>) -> Option<ConditionReason> {
+    let mut services = facts.observed.migration.services.iter();
+    let (name, _) =
+        services.find(|(_, service)| service.annotations().contains_key(LOST_ADDRESS))?;
+    let message = format!(
+        "the Service {name} was deleted with its external address, and now serves only clients in Kubernetes. Give the \
+         others an address with spec.services.client, and then remove its annotation {LOST_ADDRESS}"
+    );
     Some(ConditionReason::new("ServiceNotMoved", message))
 }
