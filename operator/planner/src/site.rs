@@ -126,11 +126,11 @@ impl Observed {
 
     /// Whether the spec asks for a standby, and no member can have the data of a primary.
     fn is_new_standby(&self) -> bool {
-        let is_desired = self
-            .spec
-            .replication
-            .as_ref()
-            .is_some_and(|spec| spec.role == DesiredRole::Standby);
+        // A manifest that promotes a standby may have to adopt its volumes first.
+        let has_adopted = self.names.is_adopted();
+        let is_desired = self.spec.replication.as_ref().is_some_and(|spec| {
+            spec.role == DesiredRole::Standby || (has_adopted && spec.promotion.is_some())
+        });
         let has_no_data = self.members.values().all(|member| {
             let action = member.bootstrap_record().map(|record| record.action);
             matches!(action, None | Some(Action::Hold))

@@ -6,7 +6,8 @@ use crds::{
     replication::{ReplicationStatus, SiteRole},
     status::condition::STALLED,
 };
-use planner::names::REJOIN;
+use kube::ResourceExt;
+use planner::names::{DEMOTE, REJOIN};
 use serde_json::{Value, json};
 
 use crate::{
@@ -39,7 +40,12 @@ pub fn role(cluster: &EtcdCluster) -> Option<SiteRole> {
 /// Why the operator does not change the role as the spec asks.
 pub fn refusal(cluster: &EtcdCluster) -> Option<String> {
     let stalled = cluster.true_condition(STALLED)?;
-    REFUSALS.contains(&stalled.reason.as_str()).then(|| {
+    // An annotation makes no new generation, so the status may still ask for it.
+    let is_answered = cluster
+        .annotations()
+        .get(DEMOTE)
+        .is_some_and(|id| stalled.message.contains(&format!("{DEMOTE}={id}")));
+    (REFUSALS.contains(&stalled.reason.as_str()) && !is_answered).then(|| {
         format!(
             "{}. The request stays in the spec, and is retried",
             stalled.message
@@ -107,11 +113,17 @@ fn plan_demotion(cluster: &EtcdCluster, successor: Option<&str>) -> Result<Chang
         "Run this against the primary",
     )?;
     Ok(match successor {
-        Some(successor) => change(
-            &json!({ "role": "Standby", "successor": successor, "promotion": null }),
-            format!("demotion for site {successor} requested"),
-            SiteRole::Fenced,
-        ),
+        Some(successor) => {
+            let cluster_id = cluster.status.as_ref().map(|status| &status.cluster_id);
+            Change {
+                patch: Some(json!({
+                    "metadata": { "annotations": { DEMOTE: cluster_id } },
+                    "spec": { "replication": { "role": "Standby", "successor": successor, "promotion": null } },
+                })),
+                summary: format!("demotion for site {successor} requested"),
+                goal: Some(Goal::Site(SiteRole::Fenced)),
+            }
+        }
         None => change(
             &json!({ "role": "Primary" }),
             "demotion cancelled".to_owned(),

@@ -32,6 +32,13 @@ pub const DELETE_ALL_PVCS: Action = Action::ChangeWorld(|world| {
         .into_iter()
         .for_each(|pvc| world.delete_pvc(pvc))
 });
+pub const IMPORT_ONLY_CLUSTER: Action = Action::ChangeWorld(|world| {
+    let cluster = world
+        .export()
+        .into_iter()
+        .find(|(plural, _)| plural == "etcdclusters");
+    world.import(cluster.unwrap());
+});
 
 fn pod_uids_after(scenario: &Scenario) -> Vec<Value> {
     let pods = run_scenario(scenario)
@@ -256,16 +263,9 @@ fn recreated_cluster_repeats_no_restore() {
 
 #[test]
 fn copy_without_volumes_starts_empty_only_on_request() {
-    let import_only_cluster = Action::ChangeWorld(|world| {
-        let cluster = world
-            .export()
-            .into_iter()
-            .find(|(plural, _)| plural == "etcdclusters");
-        world.import(cluster.unwrap());
-    });
     run_scenario(&vec![
         create_cluster_with_replicas(1),
-        import_only_cluster.then_wait_for(Expect::Stalled("VolumesMissing")),
+        IMPORT_ONLY_CLUSTER.then_wait_for(Expect::Stalled("VolumesMissing")),
         Action::RemoveAnnotation(HAS_DATA).then_wait_for(Expect::Ready),
     ]);
 }

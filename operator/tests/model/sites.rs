@@ -12,10 +12,10 @@ use serde_json::{Value, from_value, json};
 use crate::model::{
     CLUSTER_NAME,
     faults::{FaultPoints, assert_survives_faults, sample_delays},
-    neighbours::DELETE_ALL_PVCS,
+    neighbours::{DELETE_ALL_PVCS, IMPORT_ONLY_CLUSTER},
     scenario::{
         Action, Expect, PASSES_BEYOND_TIMEOUTS, PASSES_TO_REACT, PASSES_TO_STAY_STABLE, Scenario,
-        ScenarioStep, spec_with_replicas,
+        ScenarioStep, annotate_to_adopt_pvcs, spec_with_replicas,
     },
     simulation::{run_scenario, try_run_scenario},
     world::{
@@ -264,4 +264,47 @@ fn standby_holds_deleted_volumes_until_it_has_another_copy() {
         Action::EditSpec(|spec| spec.repair.max_per_hour = 3).then_wait_for(FOLLOWS),
     ];
     assert_eq!(members_of_standby_after(steps), 6);
+}
+
+#[test]
+fn old_demotion_does_not_fence_a_site_that_was_promoted_by_force() {
+    let (apply_old_manifest, is_fenced) = DEMOTE;
+    let confirm = Action::ChangeWorld(|world| {
+        assert!(has_role(world, SiteRole::Primary));
+        world.edit_cluster(|cluster| {
+            cluster["metadata"]["annotations"][planner::names::DEMOTE] =
+                cluster["status"]["clusterID"].clone()
+        });
+    });
+    run_scenario(&vec![
+        create(DesiredRole::Primary).then_wait_for(Expect::Ready),
+        DEMOTE,
+        PROMOTE_OTHER_SITE.then_wait_for(FOLLOWS),
+        Action::ChangeWorld(abandon_other_site).then_wait_for(Expect::Ready),
+        apply_old_manifest.then_continue(),
+        Action::ReconcileTimes(PASSES_TO_REACT).then_wait_for(Expect::Stalled("DemotionRefused")),
+        confirm.then_wait_for(is_fenced),
+    ]);
+}
+
+#[test]
+fn copy_of_a_standby_waits_for_its_volumes() {
+    members_of_standby_after(vec![
+        Action::ReconcileTimes(PASSES_TO_REACT).then_continue(),
+        IMPORT_ONLY_CLUSTER.then_wait_for(Expect::Stalled("VolumesMissing")),
+    ]);
+}
+
+#[test]
+fn manifest_that_promotes_a_standby_can_adopt_its_volumes() {
+    let recreate = Action::ChangeWorld(|world| {
+        create(DesiredRole::Primary).apply_to(world);
+        abandon_other_site(world);
+    });
+    let steps = vec![
+        Action::DeleteCluster.then_wait_for(Expect::NoCluster),
+        recreate.then_wait_for(Expect::Stalled("AdoptionRequired")),
+        Action::ChangeWorld(annotate_to_adopt_pvcs).then_wait_for(Expect::Ready),
+    ];
+    assert_eq!(members_of_standby_after(steps), 3);
 }

@@ -30,7 +30,7 @@ use super::{
 use crate::{
     backup,
     message::{ConditionReason, normalize_message},
-    names::REJOIN,
+    names::{DEMOTE, REJOIN},
     site,
 };
 
@@ -244,10 +244,29 @@ pub(super) fn find_problem(facts: &Facts<'_>) -> Option<ConditionReason> {
     }
     let message = "this cluster is a primary. To hand over to the other site, name it in spec.replication.successor. \
                    To make a new standby, create a new EtcdCluster";
-    match spec.successor {
+    match &spec.successor {
         None => Some(ConditionReason::new("SuccessorRequired", message)),
-        Some(_) => refusal(facts, site::Step::DEMOTE, "DemotionRefused"),
+        Some(successor) => find_outdated_demotion(facts, successor)
+            .or_else(|| refusal(facts, site::Step::DEMOTE, "DemotionRefused")),
     }
+}
+
+/// After a forced promotion, Git may still have this site's last demotion. Its fence would wait for a site that is gone.
+fn find_outdated_demotion(facts: &Facts<'_>, successor: &str) -> Option<ConditionReason> {
+    let (_, site) = facts.observed.active_site()?;
+    let (own, earlier) = site.forks.split_last()?;
+    let was_demoted = earlier
+        .iter()
+        .any(|fork| fork.site == successor && !fork.is_forced);
+    let is_confirmed = facts.observed.annotations.get(DEMOTE) == Some(&site.cluster_id);
+    (own.is_forced && (was_demoted || !site.obstacle.is_empty()) && !is_confirmed).then(|| {
+        let message = format!(
+            "this site was promoted by force, and the spec may be from before that. Set the role Primary. If site \
+             {successor} follows again and is to take over, add the annotation {DEMOTE}={}",
+            site.cluster_id
+        );
+        ConditionReason::new("DemotionRefused", message)
+    })
 }
 
 /// Why a step has failed the last time.
@@ -285,7 +304,10 @@ fn demote(
         .as_ref()
         .filter(|_| spec.role == DesiredRole::Standby)?;
     let (number, _) = observed.active_site().filter(|_| observed.has_quorum())?;
-    if status.operation.is_some() || observed.sites.values().any(|site| site.site != spec.site) {
+    if status.operation.is_some()
+        || observed.sites.values().any(|site| site.site != spec.site)
+        || find_outdated_demotion(facts, successor).is_some()
+    {
         return None;
     }
     let step = ask(facts, number, Change::Fence(successor.clone()))?;

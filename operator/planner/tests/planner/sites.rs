@@ -163,6 +163,9 @@ fn standby_is_ready_only_while_all_members_follow() {
     observed.sites.get_mut(&1).unwrap().lag_millis = 120_000;
     next_change(&mut observed);
     assert_eq!(condition(&observed, "Ready"), "False NotFollowing");
+    observed.sites.get_mut(&1).unwrap().problem = "'cairn standby rejoin' replaces the copy".into();
+    next_change(&mut observed);
+    assert_eq!(condition(&observed, "Stalled"), "True NotFollowing");
     observed.sites.get_mut(&1).unwrap().differs = true;
     next_change(&mut observed);
     assert_eq!(condition(&observed, "Stalled"), "True CopyDiffers");

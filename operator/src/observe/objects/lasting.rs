@@ -123,7 +123,13 @@ impl Objects {
 
 fn mark_cluster(observed: &Observed) -> Option<Relabel> {
     let names = &observed.names;
-    (observed.status.cluster_id.is_some() && observed.annotations.get(HAS_DATA) != Some(&names.cluster)).then(|| Relabel {
+    let followed = observed
+        .status
+        .replication
+        .as_ref()
+        .and_then(|site| site.followed_cluster_id.as_ref());
+    let has_data = observed.status.cluster_id.is_some() || followed.is_some();
+    (has_data && observed.annotations.get(HAS_DATA) != Some(&names.cluster)).then(|| Relabel {
         kind: Kind::EtcdCluster,
         name: names.cluster.clone(),
         patch: json!({ "metadata": { "uid": names.uid, "annotations": { HAS_DATA: names.cluster } } }),

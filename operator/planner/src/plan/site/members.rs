@@ -26,6 +26,9 @@ use crate::{
     },
 };
 
+/// A member of any release names this command if only a person can decide about its copy.
+const REJOIN_ADVICE: &str = "'cairn standby rejoin'";
+
 /// Says whether all members follow.
 pub(super) fn report(facts: &Facts<'_>) -> Verdict {
     let observed = facts.observed;
@@ -35,6 +38,18 @@ pub(super) fn report(facts: &Facts<'_>) -> Verdict {
             observed.names.member(*number)
         );
         return Verdict::stalled("CopyDiffers", message);
+    }
+    if let Some((number, site)) = observed
+        .sites
+        .iter()
+        .find(|(_, site)| site.problem.contains(REJOIN_ADVICE))
+    {
+        let message = format!(
+            "{}: {}. In place of that rejoin, replace the members with 'kubectl cairn replace'",
+            observed.names.member(*number),
+            normalize_message(&site.problem)
+        );
+        return Verdict::stalled("NotFollowing", message);
     }
     let mut running = observed
         .members
