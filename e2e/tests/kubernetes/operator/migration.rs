@@ -10,7 +10,8 @@ use super::{Fixture, NS, OPERATOR_NAMESPACE_FLAG, TIMEOUT, plugin::assert_contai
 const WAIT: (&str, &str) = ("--wait", "--wait --timeout=5m");
 const SOURCE: &str = include_str!("migration/etcd.yaml");
 /// etcdctl as an application of that source runs it.
-const ETCDCTL: &str = "etcdctl --user root:secret --endpoints http://etcd:2379";
+/// The dial includes the login, for which etcd needs seconds on a busy machine.
+const ETCDCTL: &str = "etcdctl --user root:secret --dial-timeout 10s --endpoints http://etcd:2379";
 const POD_NAMES: &str = "http://etcd-0.etcd-headless:2379,http://etcd-2.etcd-headless:2379";
 /// While this exists, the operator cannot stop the source, and a cut-over stays fenced.
 const KEEP_RUNNING: &str = "apiVersion: admissionregistration.k8s.io/v1

@@ -869,7 +869,7 @@ impl Fixture {
         assert_eq!(pvc_table.matches("\ndb-").count(), 3, "{pvc_table}");
 
         // A new cluster of the same name starts no pod. Its condition names the annotation that adopts the PVCs.
-        let yaml = cluster_yaml("db", "{replicas: 3, storage: {size: 8Gi}}");
+        let yaml = cluster_yaml("db", "{replicas: 3}");
         self.k8s.apply(&yaml).unwrap();
         let message = self.wait_condition("db", "Stalled", "True");
         let adopt = format!("cairn.dev/adopt={old_uid}");
