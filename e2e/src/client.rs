@@ -282,6 +282,13 @@ pub async fn add_voter(
         client.member_promote(promote_request).await
     })
     .await;
+
+    // The new member refuses clients until it has applied its promotion too.
+    eventually("hear of the promotion", async || {
+        let is_voter = !status(server.url()).await.is_learner;
+        is_voter.then_some(()).ok_or("it is still a learner")
+    })
+    .await;
     (id, server)
 }
 
