@@ -78,9 +78,15 @@ pub struct World {
 }
 
 impl World {
-    /// Starts no server yet. The calling thread gets a mount namespace of its own.
+    /// Starts no server yet. The calling thread gets mounts and a network of its own, so that no other test takes the
+    /// port of a stopped member.
     pub fn new(folder: &Path, settings: &[Setting]) -> Self {
-        unshare(CloneFlags::CLONE_NEWNS).expect("the explorer needs root");
+        unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET)
+            .expect("the explorer needs root");
+        let loopback = Command::new("ip")
+            .args(["link", "set", "lo", "up"])
+            .status();
+        assert!(loopback.unwrap().success());
         mount::<str, _, str, str>(None, "/", None, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None)
             .unwrap();
         let mut world = Self {
