@@ -97,11 +97,7 @@ impl<'a> Etcd<'a> {
 
     /// The value of a flag. It may be an argument, a word of a shell script, or a variable.
     fn flag(&self, name: &str) -> Option<String> {
-        let container = self.container;
-        let arguments = container.command.iter().chain(&container.args).flatten();
-        let mut words = arguments
-            .flat_map(|argument| argument.split_whitespace())
-            .peekable();
+        let mut words = self.words().peekable();
         let flag = format!("--{name}");
         while let Some(word) = words.next() {
             let value = match word.strip_prefix(&flag) {
@@ -122,17 +118,15 @@ impl<'a> Etcd<'a> {
         }
     }
 
+    fn words(&self) -> impl Iterator<Item = &str> {
+        let container = self.container;
+        let arguments = container.command.iter().chain(&container.args).flatten();
+        arguments.flat_map(|argument| argument.split_whitespace())
+    }
+
     /// The names of flags and variables that the spec does not get. Their values may be secret.
     fn other_settings(&self) -> Vec<&str> {
-        let arguments = self
-            .container
-            .command
-            .iter()
-            .chain(&self.container.args)
-            .flatten();
-        let flags = arguments
-            .flat_map(|argument| argument.split_whitespace())
-            .filter_map(|word| word.split('=').next());
+        let flags = self.words().filter_map(|word| word.split('=').next());
         let variables = self
             .container
             .env
@@ -518,6 +512,11 @@ pub fn propose(
     etcd.add_tls(args, &mut spec)?;
     if let Some(auth) = etcd.auth(args, &mut credentials)? {
         spec["auth"] = auth;
+    } else if etcd
+        .flag("auth-token")
+        .is_some_and(|token| token != "simple")
+    {
+        notes.push("--auth-token is not taken over without the password of root".to_owned());
     }
     let pods = Pods {
         spec: etcd.pod,
@@ -660,7 +659,7 @@ mod tests {
     fn settings_that_stay_behind_are_named() {
         let container = json!({
             "name": "etcd",
-            "args": ["--listen-client-urls=http://0.0.0.0:2379", "--max-txn-ops=500", "--client-crl-file=/crl"],
+            "args": ["--listen-client-urls=http://0.0.0.0:2379", "--max-txn-ops=500", "--client-crl-file=/crl", "--auth-token=jwt"],
             "env": [{ "name": "ETCD_QUOTA_BACKEND_BYTES", "valueFrom": { "configMapKeyRef": { "name": "a", "key": "b" } } }],
         });
         let notes = propose_for("db", container, json!([]))
@@ -670,6 +669,7 @@ mod tests {
         for named in [
             ": --client-crl-file, ETCD_QUOTA_BACKEND_BYTES.",
             ": mesh/inject.",
+            "--auth-token is not taken over",
         ] {
             assert!(notes.contains(named), "{notes}");
         }
