@@ -528,7 +528,8 @@ impl Etcd for Grpc {
         });
         let active = response.await?.into_inner().alarms.into_iter();
         // The fence between two sites is no corruption.
-        let active = active.filter(|alarm| Fence::of_alarm(alarm.alarm, alarm.member_id).is_none());
+        let active =
+            active.filter(|alarm| Fence::of_site_alarm(alarm.alarm, alarm.member_id).is_none());
         let alarms = active.filter_map(|alarm| {
             let kind = match AlarmType::try_from(alarm.alarm) {
                 Ok(AlarmType::Nospace) => AlarmKind::NoSpace,

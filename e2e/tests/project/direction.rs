@@ -70,7 +70,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("datadir", Io, "bolt config consensus contract engine failpoint mvcc peer process snapshot state wal"),
     ("follower", Io, "client config contract cutover datadir engine failpoint metrics mvcc peer process proto \
         snapshot state succession wal x509"),
-    ("standby", Io, "archive client config contract cutover datadir engine failpoint metrics mvcc peer process \
+    ("standby", Io, "archive client config contract datadir engine failpoint metrics mvcc peer process \
         proto snapshot state succession wal"),
     ("fuzz", Io, "api archive bolt config consensus contract http2 inspect limiter mcp mvcc oidc peer proto \
         rest state succession tls wal"),

@@ -228,6 +228,19 @@ fn abort_lifts_only_with_consent_or_force() {
 
     crash_at(&source, &migration, "cutoverAfterHold=panic");
     source.assert_fenced();
+    let (from, file) = (
+        endpoints(&source.servers),
+        source.folder.path().join("back.db"),
+    );
+    let back = [
+        "back",
+        "--from",
+        &from,
+        "--etcd-version=3.5",
+        file.to_str().unwrap(),
+    ];
+    assert_fails(&migrate(&back), "a migration has fenced this cluster");
+    assert!(!file.exists());
     assert_success(migration.run("abort", &[]));
     assert_success(source.etcdctl("put key 1"));
 

@@ -3,8 +3,15 @@
 use std::{fs, path::Path, process::Command, time::Duration};
 
 use e2e::{
-    Kind, Link, Process, Server, client::short_log_flags, etcdctl::assert_success,
-    migration::migrate, sites::Site, tool,
+    Kind, Link, Process, Server,
+    client::{channel, short_log_flags},
+    etcdctl::assert_success,
+    migration::migrate,
+    sites::Site,
+    tool,
+};
+use proto::etcdserverpb::{
+    AlarmRequest, AlarmType, alarm_request::AlarmAction, maintenance_client::MaintenanceClient,
 };
 
 use super::{assert_fails, cluster_id, etcdctl, read, start_pair, wait_until};
@@ -340,6 +347,31 @@ fn refused_commands_keep_the_delay_and_the_fence_of_a_migration() {
         assert_fails(&east.run(command), text);
     }
     assert_eq!(read(&west, "key"), "precious");
+}
+
+#[tokio::test]
+async fn migration_neither_lifts_nor_joins_the_fence_of_a_site() {
+    let folder = tempfile::tempdir().unwrap();
+    let (east, west) = start_pair(folder.path(), 1, &[], |member| member);
+    let token = east.run_ok("standby demote --successor=west");
+    let url = east.endpoints();
+    assert_fails(&migrate(&["abort", "--force", "--from", &url]), "fenced");
+
+    // The request of a 'migrate back' that has looked before the demotion.
+    let late = AlarmRequest {
+        action: AlarmAction::Activate.into(),
+        member_id: 0xfe2c_ed00_0001_0000,
+        alarm: AlarmType::Corrupt.into(),
+    };
+    let refusal = MaintenanceClient::new(channel(&url))
+        .alarm(late)
+        .await
+        .unwrap_err();
+    assert!(refusal.message().contains("fenced"), "{refusal}");
+    west.run_ok(&format!(
+        "standby promote --promotion-token={}",
+        token.trim()
+    ));
 }
 
 #[test]

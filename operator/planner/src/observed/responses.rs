@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use crds::status::{LogEntry, Operation};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use proto::etcdserverpb::AlarmType;
+use succession::Fence;
 
 use crate::etcd::{ALARM_ERROR_MARKER, Alarm, AlarmKind, Entry, StatusReport};
 
@@ -24,6 +26,12 @@ impl Observed {
             .filter(|alarm| alarm.kind == AlarmKind::Corrupt)
     }
 
+    /// The fence among those alarms. It is that of a migration, because a site's is not listed.
+    pub fn migration_fence(&self) -> Option<Fence> {
+        self.corrupt_alarms()
+            .find_map(|alarm| Fence::of_alarm(AlarmType::Corrupt.into(), alarm.member))
+    }
+
     /// Whether the members' hashes are needed to find the corrupt member: a CORRUPT alarm is active, and no member is
     /// being replaced for it yet.
     pub fn needs_hashes(&self) -> bool {
@@ -40,7 +48,9 @@ impl Observed {
         let is_being_replaced = replaced_member.is_some_and(|replaced_member| {
             numbers_in_member_list.any(|number| number == replaced_member)
         });
-        self.corrupt_alarms().next().is_some() && !is_being_replaced
+        self.corrupt_alarms().next().is_some()
+            && !is_being_replaced
+            && self.migration_fence().is_none()
     }
 
     /// Whether a member can be queried about the cluster. A learner refuses, and a member of another cluster would

@@ -40,6 +40,10 @@ pub(super) fn clear_alarms(facts: &Facts<'_>, status: &mut EtcdClusterStatus) ->
     if !observed.has_quorum() {
         return None;
     }
+    // Another cluster may accept writes by now.
+    if let Some(fence) = observed.migration_fence() {
+        return Some(Verdict::stalled("FencedByMigration", fence.describe()));
+    }
     if facts.has_corrupt_alarm() {
         return clear_corrupt_alarm(facts);
     }

@@ -1153,6 +1153,13 @@ const TABLES: &[TruthTable] = &[
             (
                 |observed| {
                     raise_alarm(observed, AlarmKind::Corrupt);
+                    observed.alarms[0].member = succession::Fence::for_return(1).alarm().member_id;
+                },
+                step("Rest").stalled("FencedByMigration"),
+            ),
+            (
+                |observed| {
+                    raise_alarm(observed, AlarmKind::Corrupt);
                     observed.is_hashing = true;
                 },
                 step("Wait").reconciling("ComparingKeys"),

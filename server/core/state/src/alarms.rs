@@ -75,7 +75,7 @@ impl Alarms {
     /// The fence with which the cluster has stopped for a successor.
     pub fn fence(&self) -> Option<Fence> {
         let mut raised = self.raised.iter();
-        raised.find_map(|(alarm_type, member_id)| Fence::of_alarm(*alarm_type, *member_id))
+        raised.find_map(|(alarm_type, member_id)| Fence::of_site_alarm(*alarm_type, *member_id))
     }
 
     /// Whether any member has raised an alarm of a type.

@@ -35,7 +35,7 @@ pub(crate) fn is_blocked_by(fence: Fence, request: &InternalRaftRequest) -> bool
     let raised = request
         .alarm
         .filter(|alarm| alarm.action == AlarmAction::Activate as i32)
-        .and_then(|alarm| Fence::of_alarm(alarm.alarm, alarm.member_id));
+        .and_then(|alarm| Fence::of_site_alarm(alarm.alarm, alarm.member_id));
     uses_data(request) || raised.is_some_and(|raised| raised != fence)
 }
 

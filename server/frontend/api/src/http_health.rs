@@ -138,7 +138,7 @@ fn drain_reason<B: KvBackend>(backend: &B) -> Option<String> {
 /// The alarms without the fence between two sites. That makes the linearizable read fail, with a clearer reason.
 fn alarms<B: KvBackend>(backend: &B) -> impl Iterator<Item = AlarmMember> {
     let alarms = backend.alarms().into_iter();
-    alarms.filter(|alarm| Fence::of_alarm(alarm.alarm, alarm.member_id).is_none())
+    alarms.filter(|alarm| Fence::of_site_alarm(alarm.alarm, alarm.member_id).is_none())
 }
 
 /// Runs the cheapest possible read, to find out whether this member can serve reads.

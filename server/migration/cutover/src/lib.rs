@@ -1,8 +1,7 @@
 //! The rules by which followers replace a running etcd, the *source*.
 //!
-//! Owns: the [`Fence`] that pauses the source's writes, each follower's durable [`Vote`], what follows from all votes
-//! ([`decide`], [`next_step`], [`plan`]), and the messages between a coordinator and the followers ([`Request`],
-//! [`Status`]).
+//! Owns: each follower's durable [`Vote`], what follows from all votes ([`decide`], [`next_step`], [`plan`]), and the
+//! messages between a coordinator and the followers ([`Request`], [`Status`]). The fence is in the crate `succession`.
 //!
 //! Must never know: sockets, clocks, files, or how the data is copied.
 //!
@@ -22,14 +21,12 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod fence;
 mod messages;
 mod steps;
 #[cfg(test)]
 mod tests;
 mod vote;
 
-pub use fence::Fence;
 pub use messages::{Activity, ClusterId, Clusters, OPERATOR_HEADER, PATH, Request, Status};
 pub use steps::{Observation, Plan, SourceState, Step, next_step, plan};
 pub use vote::{Attempt, Contents, Handover, Outcome, Peer, Phase, Refusal, Vote, decide};

@@ -6,9 +6,10 @@
 use std::{convert::Infallible, time::Duration};
 
 use anyhow::anyhow;
-use cutover::{Attempt, Contents, Fence, Phase, Vote};
+use cutover::{Attempt, Contents, Phase, Vote};
 use datadir::{check_disk, folder_of};
 use mvcc::Engine;
+use succession::Fence;
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
@@ -217,7 +218,8 @@ impl Follower {
         compared: i64,
     ) -> Result<Contents, Interruption> {
         let clusters = self.status().clusters;
-        let fence = clusters.map(|clusters| Alarm::Fence(Fence::new(clusters.target, attempt)));
+        let fence =
+            clusters.map(|clusters| Alarm::Fence(Fence::for_cutover(clusters.target.0, attempt)));
         let alarms = alarms_of(&voter.current_status().await?);
         if alarms != fence.as_slice() {
             return Err(anyhow!(

@@ -4,8 +4,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
-use cutover::{Attempt, Fence, Handover, MAX_LAG, Phase, Request};
+use cutover::{Attempt, Handover, MAX_LAG, Phase, Request};
 use process::format_error;
+use succession::Fence;
 use tokio::time::timeout;
 
 use crate::{Follower, Voter, follower::Interruption, survey::Survey};
@@ -75,7 +76,9 @@ impl Follower {
         }
         self.execute(Request::Verify { attempt })?;
         if let Some(clusters) = self.status().clusters {
-            voter.raise(Fence::new(clusters.target, attempt)).await?;
+            voter
+                .raise(Fence::for_cutover(clusters.target.0, attempt))
+                .await?;
         }
 
         let contents = self.verify(voter, attempt, compared).await?;

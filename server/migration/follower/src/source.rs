@@ -4,7 +4,7 @@ use std::{pin::pin, time::Duration};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use client::{MAX_MESSAGE_BYTES, Member, Members, describe_status};
-use cutover::{ClusterId, Fence};
+use cutover::ClusterId;
 use futures::{
     StreamExt, TryStreamExt,
     future::join_all,
@@ -19,6 +19,7 @@ use proto::etcdserverpb::{
     watch_request::RequestUnion,
 };
 use state::{Leases, Version, version::SERVER};
+use succession::Fence;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Status, Streaming, metadata::MetadataValue, transport::Channel};
@@ -55,7 +56,7 @@ pub struct Source {
 /// A raised alarm.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Alarm {
-    /// The fence of a migration.
+    /// A fence, of any owner.
     Fence(Fence),
     /// Any other alarm, by the name of its type.
     Other(String),
@@ -423,7 +424,7 @@ impl Voter {
     async fn change_alarm(&self, action: AlarmAction, fence: Fence) -> anyhow::Result<()> {
         let request = AlarmRequest {
             action: action.into(),
-            member_id: fence.member_id(),
+            member_id: fence.alarm().member_id,
             alarm: AlarmType::Corrupt.into(),
         };
         let response = self.send(request, async |channel, request| {
@@ -514,11 +515,10 @@ pub fn alarms_of(status: &StatusResponse) -> Vec<Alarm> {
                 .find_map(|field| field.strip_prefix(name))
         };
         let kind = field("alarm:")?;
-        let fence = field("memberID:").and_then(|id| Fence::of_member(id.parse().ok()?));
-        Some(match fence {
-            Some(fence) if kind == AlarmType::Corrupt.as_str_name() => Alarm::Fence(fence),
-            _ => Alarm::Other(kind.to_owned()),
-        })
+        let fence = field("memberID:").and_then(|id| {
+            Fence::of_alarm(AlarmType::from_str_name(kind)?.into(), id.parse().ok()?)
+        });
+        Some(fence.map_or_else(|| Alarm::Other(kind.to_owned()), Alarm::Fence))
     };
     status.errors.iter().filter_map(parse).collect()
 }
@@ -529,11 +529,11 @@ mod tests {
 
     #[test]
     fn fences_are_distinguished_from_other_alarms() {
-        let fence = Fence::new(ClusterId(7), 1);
+        let fence = Fence::for_cutover(7, 1);
         let status = StatusResponse {
             errors: vec![
                 "etcdserver: no leader".to_owned(),
-                format!("memberID:{}  alarm:CORRUPT", fence.member_id()),
+                format!("memberID:{}  alarm:CORRUPT", fence.alarm().member_id),
                 "memberID:10276657743932975437 alarm:CORRUPT ".to_owned(),
                 "alarm:NOSPACE ".to_owned(),
             ],

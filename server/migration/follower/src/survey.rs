@@ -305,10 +305,10 @@ impl Survey {
     fn check_alarms(&mut self, status: &StatusResponse) {
         for alarm in alarms_of(status) {
             match alarm {
-                Alarm::Fence(_) => self.refuse(
+                Alarm::Fence(fence) => self.refuse(
                     "Fenced",
-                    "a migration has fenced this cluster".to_owned(),
-                    "If that migration has cut over, stop this cluster. Otherwise run 'cairn migrate abort'.",
+                    fence.problem().to_owned(),
+                    fence.remedy(),
                 ),
                 Alarm::Other(kind) => self.refuse(
                     "Alarm",

@@ -4,10 +4,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, ensure};
 use cutover::{
-    Attempt, Fence, Handover, Observation, PATH, Peer, Phase, Plan, Request, SourceState, Status,
-    Step, Vote, next_step, plan,
+    Attempt, Handover, Observation, PATH, Peer, Phase, Plan, Request, SourceState, Status, Step,
+    Vote, next_step, plan,
 };
 use futures::future::join_all;
+use succession::Fence;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
@@ -206,7 +207,7 @@ impl Follower {
 
         let alarms = alarms_of(&status);
         let own_attempt = |alarm: &Alarm| match alarm {
-            Alarm::Fence(fence) => fence.attempt_for(clusters.target),
+            Alarm::Fence(fence) => fence.attempt_for(clusters.target.0),
             Alarm::Other(_) => None,
         };
         let fences: Vec<Attempt> = alarms.iter().filter_map(own_attempt).collect();
@@ -276,7 +277,7 @@ impl Follower {
 
     pub(crate) async fn lift(&self, voter: Option<Voter>, attempt: Attempt) -> anyhow::Result<()> {
         if let (Some(voter), Some(clusters)) = (voter, self.status().clusters) {
-            let fence = Fence::new(clusters.target, attempt);
+            let fence = Fence::for_cutover(clusters.target.0, attempt);
             voter
                 .lift(fence)
                 .await

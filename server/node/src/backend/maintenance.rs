@@ -91,9 +91,15 @@ impl api::MaintenanceBackend for NodeBackend {
     ) -> Result<AlarmResponse, Error> {
         // `etcdctl alarm disarm` would otherwise let two sites write.
         if request.action() != AlarmAction::Get
-            && Fence::of_alarm(request.alarm, request.member_id).is_some()
+            && Fence::of_site_alarm(request.alarm, request.member_id).is_some()
         {
             return Err(Error::FenceIsNoAlarm);
+        }
+        // A migration's fence behind a site's would stop the promotion, and its command could not lift it again.
+        if request.action() == AlarmAction::Activate
+            && Fence::of_alarm(request.alarm, request.member_id).is_some()
+        {
+            self.shared.site.check_primary()?;
         }
         // Only members name the history. A list does not depend on this field.
         if history::id_in(&request).is_some() {

@@ -8,7 +8,7 @@ use proto::{
     cairnpb::{SiteRole, SiteStatus},
     etcdserverpb::AlarmType,
 };
-use succession::Token;
+use succession::{Fence, Owner, Token};
 
 use crate::{Standby, State, now, run_blocking};
 
@@ -65,12 +65,12 @@ pub async fn describe_with_digest(
 /// Describes the fence of a migration, if the state has one. A promotion drops all alarms, so it would lift it.
 pub fn find_migration_fence(state: &State) -> Option<String> {
     let alarms = state.alarms.of(AlarmType::Corrupt);
-    let is_fenced = alarms
+    let mut fences = alarms
         .iter()
-        .any(|alarm| cutover::Fence::of_member(alarm.member_id).is_some());
-    is_fenced.then(|| {
-        "a migration has fenced this cluster, and only 'cairn migrate abort' lifts that".to_owned()
-    })
+        .filter_map(|alarm| Fence::of_alarm(alarm.alarm, alarm.member_id));
+    fences
+        .find(|fence| fence.owner() != Owner::Site)
+        .map(Fence::describe)
 }
 
 impl Standby {

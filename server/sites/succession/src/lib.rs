@@ -4,7 +4,7 @@
 //! this state computes the same fork from it. So the standby's members form a cluster without a transfer, and the old
 //! primary follows them without a copy.
 //!
-//! Owns: the fence that freezes a primary ([`Fence`]), the token that describes its last state ([`Token`]), where the
+//! Owns: the [`Fence`], also that of a migration, the token of a primary's last state ([`Token`]), where the
 //! log of a fork begins, and what a member does when it learns of a fork. [`history`] tells logs with one cluster ID apart.
 //!
 //! Must never know: sockets, files, clocks, or how a state is stored.
@@ -19,5 +19,5 @@ pub mod history;
 pub mod text;
 mod token;
 
-pub use fence::Fence;
+pub use fence::{Fence, Owner};
 pub use token::Token;

@@ -23,8 +23,10 @@ impl fmt::Display for Token {
             cluster_id,
             revision,
             digest,
-            fence: Fence(site),
+            fence,
         } = self;
+        // The cast keeps the checksum of the site's name.
+        let site = fence.alarm().member_id as u32;
         write!(f, "v1.{cluster_id}.{revision}.{digest:08x}.{site:08x}")
     }
 }
@@ -44,7 +46,7 @@ impl FromStr for Token {
                 cluster_id: format!("{:x}", u64::from_str_radix(cluster_id, 16).ok()?),
                 revision: revision.parse().ok()?,
                 digest: u32::from_str_radix(digest, 16).ok()?,
-                fence: Fence(u32::from_str_radix(site, 16).ok()?),
+                fence: Fence::for_site_checksum(u32::from_str_radix(site, 16).ok()?),
             })
         };
         // The comparison refuses a token that was cut short.

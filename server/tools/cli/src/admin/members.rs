@@ -222,19 +222,12 @@ pub(super) async fn run_alarm(session: &Session<'_>) -> Result {
         .await?;
     if session.command.name == "disarm" {
         for alarm in &response.alarms {
-            let of_site =
-                succession::Fence::of_alarm(alarm.alarm, alarm.member_id).map(|_| "standby cancel");
-            let of_migration = cutover::Fence::of_member(alarm.member_id).map(|_| "migrate abort");
-            if let Some(command) = of_site
-                .or(of_migration)
-                .filter(|_| alarm.alarm() == pb::AlarmType::Corrupt)
-            {
-                return Err(CommandError::new(
-                    FAILED,
-                    format!(
-                        "this cluster is fenced, and another one may accept writes. No alarm was disarmed: 'cairn {command}' lifts the fence if that is safe"
-                    ),
-                ));
+            if let Some(fence) = succession::Fence::of_alarm(alarm.alarm, alarm.member_id) {
+                let message = format!(
+                    "no alarm was disarmed, because another cluster may accept writes: {}",
+                    fence.describe()
+                );
+                return Err(CommandError::new(FAILED, message));
             }
         }
         for pb::AlarmMember { member_id, alarm } in std::mem::take(&mut response).alarms {

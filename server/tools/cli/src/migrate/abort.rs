@@ -4,8 +4,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use config::Client;
-use cutover::{Attempt, ClusterId, Clusters, Fence, Outcome, Request, decide};
+use cutover::{Attempt, ClusterId, Clusters, Outcome, Request, decide};
 use follower::{Alarm, STOPPED_AFTER, Source, alarms_of};
+use succession::{Fence, Owner};
 use tokio::time::sleep;
 
 use super::{followers::Followers, print};
@@ -14,11 +15,11 @@ use super::{followers::Followers, print};
 const LIFT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Aborts the newest attempt. Without `followers`, it only lifts all fences.
+/// Aborts the newest attempt. Without `followers`, it only lifts the fences of all migrations.
 pub(super) async fn run(source: &Client, followers: Option<&Client>) -> anyhow::Result<()> {
     let source = Source::new(source)?;
     let Some(followers) = followers else {
-        let remaining = lift(&source, None, |_| true).await?;
+        let remaining = lift(&source, None, |fence| fence.owner() != Owner::Site).await?;
         return report_remaining(&remaining);
     };
 
@@ -36,6 +37,7 @@ fn report_remaining(alarms: &[Alarm]) -> anyhow::Result<()> {
     match alarms.first() {
         None => print("The source is not fenced, and accepts writes."),
         Some(Alarm::Other(kind)) => bail!("the source is not fenced, but has the alarm {kind}"),
+        Some(Alarm::Fence(fence)) if fence.owner() != Owner::Cutover => bail!(fence.describe()),
         Some(Alarm::Fence(_)) => bail!(
             "the source has a fence that these followers do not know. If its migration has not cut over, stop those \
              followers, delete their data, and give --force"
@@ -71,7 +73,7 @@ pub(super) async fn abort_up_to(
 
     let is_aborted = |fence: Fence| {
         let own_attempt = fence
-            .attempt_for(clusters.target)
+            .attempt_for(clusters.target.0)
             .filter(|own| *own <= attempt);
         own_attempt.is_some_and(|own| outcomes(own) == Some(Outcome::Aborted))
     };
@@ -91,7 +93,7 @@ pub(super) async fn abort_up_to(
 
 /// Whether a fence of this migration is among the alarms.
 pub(super) fn has_fence_for(alarms: &[Alarm], clusters: Clusters) -> bool {
-    let is_own = |alarm: &Alarm| matches!(alarm, Alarm::Fence(fence) if fence.attempt_for(clusters.target).is_some());
+    let is_own = |alarm: &Alarm| matches!(alarm, Alarm::Fence(fence) if fence.attempt_for(clusters.target.0).is_some());
     alarms.iter().any(is_own)
 }
 

@@ -5,7 +5,6 @@ use std::{io::Write, path::Path};
 use anyhow::{Context, anyhow, bail, ensure};
 use bytesize::ByteSize;
 use config::Client;
-use cutover::Fence;
 use datadir::{folder_of, free_bytes, sync_folder};
 use follower::{Alarm, Source, Voter, alarms_of};
 use process::{format_error, signals::ShutdownSignals};
@@ -14,6 +13,7 @@ use state::{
     BucketSink, CopyError, ForRelease, Version,
     version::{OLDEST_DATA, SERVER},
 };
+use succession::Fence;
 use tempfile::NamedTempFile;
 use tokio::task::spawn_blocking;
 
@@ -58,9 +58,16 @@ pub(super) async fn run(source: &Client, release: &str, file: &Path) -> anyhow::
         ByteSize(needed)
     );
 
-    // No attempt of a migration has the number 0.
-    let fence = Fence::new(voter.cluster_id(), 0);
-    let was_fenced = alarms_of(&voter.current_status().await?).contains(&Alarm::Fence(fence));
+    let fence = Fence::for_return(voter.cluster_id().0);
+    let mut was_fenced = false;
+    for alarm in alarms_of(&voter.current_status().await?) {
+        if let Alarm::Fence(raised) = alarm {
+            // The cluster has another successor, whose writes the file would lack.
+            ensure!(raised == fence, raised.describe());
+            was_fenced = true;
+        }
+    }
+
     let mut signals = ShutdownSignals::listen()?;
     let save = async {
         print("Ending writes, and saving the data");

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow, bail, ensure};
 use config::Cutover;
 use cutover::{
-    Attempt, Clusters, Contents, Fence, Handover, MAX_LAG, Outcome, Plan, Request, Status, decide,
-    plan,
+    Attempt, Clusters, Contents, Handover, MAX_LAG, Outcome, Plan, Request, Status, decide, plan,
 };
 use follower::{Alarm, STOPPED_AFTER, Source, alarms_of, survey::Survey};
 use process::{format_error, signals::ShutdownSignals};
+use succession::Fence;
 use tokio::{
     process::Command,
     time::{sleep, timeout},
@@ -246,7 +246,7 @@ impl Coordinator<'_> {
         print("Pausing writes");
         self.stage = Stage::Fenced;
         self.fenced_at = Some(Instant::now());
-        let fence = Fence::new(self.clusters.target, attempt);
+        let fence = Fence::for_cutover(self.clusters.target.0, attempt);
         voter
             .raise(fence)
             .await
@@ -350,7 +350,7 @@ impl Coordinator<'_> {
             Stage::Preparing => return Ok("the source was not changed"),
             Stage::Fenced => {
                 // The followers lift the fence if it arrives late, or if lifting it here fails.
-                let own_fence = Fence::new(self.clusters.target, attempt);
+                let own_fence = Fence::for_cutover(self.clusters.target.0, attempt);
                 let (_, remaining) = tokio::join!(
                     self.followers.ask(Some(Request::Abort { attempt })),
                     lift(&self.source, Some(self.clusters.source), |fence| fence
