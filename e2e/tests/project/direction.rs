@@ -67,7 +67,8 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("plugin", Io, "address contract crds mtls planner proto tls units"),
     ("process", Io, "logging"),
     ("sim", Io, "checker consensus mvcc proto state succession wal watch"),
-    ("datadir", Io, "bolt config consensus contract engine failpoint mvcc peer process snapshot state wal"),
+    ("datadir", Io, "bolt config consensus contract cutover engine failpoint mvcc peer process proto snapshot state \
+        succession wal"),
     ("follower", Io, "client config contract cutover datadir engine failpoint metrics mvcc peer process proto \
         snapshot state succession wal x509"),
     ("standby", Io, "archive client config contract datadir engine failpoint metrics mvcc peer process \

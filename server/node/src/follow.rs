@@ -12,6 +12,7 @@ use axum::{
 };
 use config::{Config, Follow, Url};
 use cutover::OPERATOR_HEADER;
+use datadir::role::Record;
 use follower::{Follower, Start};
 use listen::Options;
 use process::{signals::ShutdownSignals, systemd};
@@ -76,7 +77,7 @@ async fn follow(
     let mut servers = Servers::new(&tls, options);
     servers.serve_metrics(listeners.metrics, &startup_router.router());
     if let Some(guard) = config.guard.clone() {
-        let has_begun = Follower::has_begun(config)?;
+        let has_begun = Record::read(config)?.is_some();
         guard::admit_follower(config, &guard, &startup_router, has_begun).await?;
         if config.join {
             servers.shut_down().await;

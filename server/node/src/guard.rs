@@ -49,7 +49,7 @@ pub(crate) async fn start(
     loop {
         let admitted = wait_until_admitted(config, guard, startup_router).await?;
         // The admission may have made this member a standby.
-        role.record = standby::Record::read(&config.data_dir)?;
+        role.record = datadir::role::Record::read(config)?;
         role.set_bootstrap_flags(config);
         let is_guarded = true;
         match Node::start(config, &role, is_guarded, tls).await {
@@ -196,7 +196,7 @@ fn check_admission(config: &mut Config, guard: &Guard, pod: &Pod) -> anyhow::Res
             let admitted = AdmittedMember::new(config, guard, disk, None, pod);
             datadir::create_private_folder(&config.data_dir)?;
             admitted.write_identity()?;
-            standby::Record::new_standby().write(&config.data_dir)?;
+            datadir::role::Record::new_standby().write(config)?;
             Ok(Admission::Start(admitted))
         }
         Decision::Force(record) => {
@@ -211,8 +211,8 @@ fn check_admission(config: &mut Config, guard: &Guard, pod: &Pod) -> anyhow::Res
 }
 
 fn is_standby(config: &Config) -> anyhow::Result<bool> {
-    let record = standby::Record::read(&config.data_dir)?;
-    Ok(matches!(record, Some(standby::Record::Standby(_))))
+    let record = datadir::role::Record::read(config)?;
+    Ok(matches!(record, Some(datadir::role::Record::Standby(_))))
 }
 
 /// A member that may start.

@@ -106,16 +106,7 @@ async fn run(
         config.site.begins_as_standby = true;
     }
     let role = prepare_role(config)?;
-    // A member that has had a role in a pair of sites is past its migration, also if a new copy has replaced that record.
-    if role.record.is_some() && config.guard.is_none() {
-        config.follow = None;
-    }
-    let migration_routes = if role.is_standby() {
-        Some(axum::Router::new())
-    } else {
-        follow::wait_until_promoted(config, &mut signals).await?
-    };
-    let Some(migration_routes) = migration_routes else {
+    let Some(migration_routes) = follow::wait_until_promoted(config, &mut signals).await? else {
         return Ok(StopReason::Signal);
     };
 

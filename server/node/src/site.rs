@@ -14,6 +14,7 @@ use std::{
 use anyhow::{Context, anyhow, bail, ensure};
 use axum::{Json, Router, extract::State, http::StatusCode, routing::get};
 use config::Config;
+use datadir::role::Record;
 use metrics::Text;
 use parking_lot::Mutex;
 use process::format_error;
@@ -24,7 +25,7 @@ use proto::{
     },
     etcdserverpb::{AlarmRequest, InternalRaftRequest, alarm_request::AlarmAction},
 };
-use standby::{Record, Remote, Role, Standby, find_migration_fence};
+use standby::{Remote, Role, Standby, find_migration_fence};
 use state::Error;
 use succession::{
     Fence, Token,
@@ -533,7 +534,7 @@ async fn give_way(shared: &Arc<Shared>, fork: Fork, may_clear: bool) -> anyhow::
 fn restart_as(shared: &Shared, record: &Record) -> anyhow::Result<()> {
     let mut is_restarting = shared.site.is_restarting.lock();
     if !*is_restarting {
-        record.write(&shared.site.config.data_dir)?;
+        record.write(&shared.site.config)?;
         *is_restarting = true;
         failpoint::SITE_AFTER_RECORD.hit();
         shared.stop_node(StopReason::NewRole);

@@ -210,6 +210,12 @@ fn follower_refuses_unusable_settings_at_its_start() {
         &[],
         "has an unfinished migration",
     );
+    let remote = format!("--cairn-remote={}", source.servers[0].url());
+    assert_refused(
+        Member::new(Kind::Cairn, "new0"),
+        &["--cairn-standby", "--cairn-site=west", &remote],
+        "has that of a migration",
+    );
 
     let taken_port = std::net::TcpListener::bind(("127.0.0.1", free_port())).unwrap();
     let taken_url = format!(

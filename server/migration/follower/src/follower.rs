@@ -7,7 +7,11 @@ use axum::Router;
 use client::Members;
 use config::{Config, Follow};
 use cutover::{Activity, ClusterId, Clusters, Status, Vote};
-use datadir::{DataPaths, create_private_folder, has_data, prepare_log_folder, with_password};
+use datadir::{
+    DataPaths, create_private_folder, has_data, prepare_log_folder,
+    role::{Migration, Record},
+    with_password,
+};
 use parking_lot::Mutex;
 use process::format_error;
 use snapshot::{InitialCluster, InitialMember};
@@ -16,7 +20,6 @@ use tracing::{info, warn};
 
 use crate::{
     Source, Voter,
-    record::Record,
     replica::{Replica, SharedReplica},
     routes,
 };
@@ -98,12 +101,16 @@ impl Start {
     /// They contradict each other, so that the member could serve something else than the migrated data.
     pub fn decide(config: &Config) -> anyhow::Result<Self> {
         let data_dir = config.data_dir.display();
-        let paths = DataPaths::of(config);
-        // The start of the node reports a data directory that is no directory.
-        let record = if paths.folder.is_dir() {
-            Record::read(&paths)?
-        } else {
-            None
+        let record = match Record::read(config)? {
+            None => None,
+            Some(Record::Migration(record)) => Some(record),
+            // A member with a role in a pair of sites is past its migration, whatever its flags say.
+            Some(Record::Standby(_)) => return Ok(Self::Serve(Router::new())),
+            Some(_) => {
+                let routes =
+                    Migration::read(config)?.map(|record| routes::promoted(&config.name, record));
+                return Ok(Self::Serve(routes.unwrap_or_default()));
+            }
         };
         if record.is_none() && config.follow.is_none() {
             return Ok(Self::Serve(Router::new()));
@@ -130,15 +137,6 @@ impl Start {
 }
 
 impl Follower {
-    /// Whether an earlier process has reached the source with this data directory.
-    ///
-    /// # Errors
-    /// Its record cannot be read.
-    pub fn has_begun(config: &Config) -> anyhow::Result<bool> {
-        let paths = DataPaths::of(config);
-        Ok(paths.folder.is_dir() && Record::read(&paths)?.is_some())
-    }
-
     /// Checks the settings, and opens the copy if there is one. `peers` reaches the other followers.
     ///
     /// # Errors
@@ -184,7 +182,7 @@ impl Follower {
             .new_cluster(ClusterId(0))
             .validate_and_derive_ids()?;
 
-        match Record::read(&follower.paths)? {
+        match Migration::read(config)? {
             Some(record) => follower.resume(record)?,
             None => ensure!(
                 !follower.paths.engine().exists() && !follower.paths.database().exists(),
@@ -200,7 +198,7 @@ impl Follower {
     }
 
     /// Continues from the record and the copy of an earlier process.
-    fn resume(&self, mut record: Record) -> anyhow::Result<()> {
+    fn resume(&self, mut record: Migration) -> anyhow::Result<()> {
         let clusters = self.clusters_for(record.clusters.source)?;
         if clusters != record.clusters {
             ensure!(
@@ -301,14 +299,14 @@ impl Follower {
                 .saturating_add(progress.source_index / 8)
         {
             progress.source_index = voter.status.raft_index;
-            if let Some(mut record) = Record::read(&self.paths)? {
+            if let Some(mut record) = Migration::read(&self.config)? {
                 record.source_index = progress.source_index;
-                record.write(&self.paths)?;
+                Record::Migration(record).write(&self.config)?;
             }
         }
         if progress.status.clusters.is_none() {
             let clusters = self.clusters_for(voter.cluster_id())?;
-            let record = Record {
+            let record = Migration {
                 clusters,
                 members: progress.status.members.clone(),
                 vote: Vote::default(),
@@ -316,7 +314,9 @@ impl Follower {
                 source_urls: Vec::new(),
                 source_index: progress.source_index,
             };
-            record.write(&self.paths).map_err(Interruption::Fatal)?;
+            Record::Migration(record)
+                .write(&self.config)
+                .map_err(Interruption::Fatal)?;
             progress.status.clusters = Some(clusters);
         }
         Ok(voter)

@@ -21,7 +21,6 @@ mod follower;
 mod load;
 mod operated;
 mod promote;
-mod record;
 mod replica;
 mod routes;
 mod source;

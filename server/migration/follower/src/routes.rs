@@ -12,10 +12,11 @@ use axum::{
     routing::get,
 };
 use cutover::{Activity, PATH, Request, Status};
+use datadir::role::Migration;
 use metrics::Text;
 use process::format_error;
 
-use crate::{Follower, record::Record};
+use crate::Follower;
 
 impl Follower {
     /// The routes of the peer port.
@@ -36,7 +37,7 @@ impl Follower {
 }
 
 /// The route of a member that was promoted. Other followers learn the outcome from it, also after a long downtime.
-pub(crate) fn promoted(name: &str, record: Record) -> Router {
+pub(crate) fn promoted(name: &str, record: Migration) -> Router {
     let handover = record.vote.handover.unwrap_or_default();
     let status = Status {
         name: name.to_owned(),

@@ -7,6 +7,7 @@ use cutover::{
     Attempt, Handover, Observation, PATH, Peer, Phase, Plan, Request, SourceState, Status, Step,
     Vote, next_step, plan,
 };
+use datadir::role::{Migration, Record};
 use futures::future::join_all;
 use succession::Fence;
 use tokio::time::timeout;
@@ -15,7 +16,6 @@ use tracing::{info, warn};
 use crate::{
     Alarm, Follower, STOPPED_AFTER, Voter, alarms_of,
     follower::{Progress, Task},
-    record::Record,
 };
 
 /// How often source and peers are observed: normally, and for [`BUSY_PERIOD`] after a step of a cut-over.
@@ -90,7 +90,7 @@ impl Follower {
         if vote == progress.status.vote {
             return Ok(());
         }
-        let record = Record {
+        let record = Migration {
             clusters: progress
                 .status
                 .clusters
@@ -101,7 +101,7 @@ impl Follower {
             source_urls: progress.status.source_urls.clone(),
             source_index: progress.source_index,
         };
-        record.write(&self.paths)?;
+        Record::Migration(record).write(&self.config)?;
         info!(attempt = vote.attempt, phase = ?vote.phase, "the cut-over has reached a new phase");
 
         progress.status.vote = vote;

@@ -7,6 +7,7 @@ use std::{
 
 use anyhow::{Context, anyhow, ensure};
 use client::{JournalStream, Member, describe_status};
+use datadir::role::Record;
 use process::format_error;
 use proto::{
     cairnpb::{FollowResponse, Fork, History, Moment, Position, SiteRole, SiteStatus},
@@ -20,7 +21,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Code;
 use tracing::info;
 
-use crate::{Record, Standby, archive_feed::Polls, describe_with_digest, standby::Interruption};
+use crate::{Standby, archive_feed::Polls, describe_with_digest, standby::Interruption};
 
 /// The names of the feeds.
 pub(crate) const JOURNAL: &str = "journal";

@@ -16,6 +16,7 @@ use axum::{
     http::StatusCode,
     routing::{get, post},
 };
+use datadir::role::{Following, Record};
 use process::format_error;
 use prost::Message;
 use proto::cairnpb::{FirstMember, FollowResponse, Fork, SiteStatus};
@@ -32,8 +33,7 @@ use tokio::{
 use tracing::warn;
 
 use crate::{
-    Record, Standby, describe_with_digest, find_migration_fence,
-    record::Following,
+    Standby, describe_with_digest, find_migration_fence,
     role::new_cluster,
     standby::{Control, initial_cluster},
 };

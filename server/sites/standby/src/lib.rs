@@ -11,7 +11,7 @@
 //!
 //! Start reading at [`Standby::run`]. `feed.rs` chooses between the journal, `archive_feed.rs` and `base.rs`, and all
 //! append to `log.rs`. `promote.rs` leads a promotion, and `hold.rs` is each member's part in it. A role changes by a
-//! restart: the running member writes `record.rs`, and `role.rs` completes the change. `check.rs` finds what would
+//! restart: the running member writes its record, and `role.rs` completes the change. `check.rs` finds what would
 //! stop a promotion.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
@@ -24,7 +24,6 @@ mod feed;
 mod hold;
 mod log;
 mod promote;
-mod record;
 mod remote;
 mod replay;
 mod role;
@@ -34,7 +33,6 @@ mod times;
 
 pub use hold::{REPORT_PATH, announce, announcement_router};
 pub use log::Log;
-pub use record::Record;
 pub use remote::Remote;
 pub use role::{Role, is_empty_beside_primary, prepare};
 pub use standby::{Host, Standby};

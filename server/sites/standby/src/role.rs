@@ -3,10 +3,12 @@
 
 use std::{fs, path::Path, sync::Arc};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use config::Config;
 use datadir::{
-    DataPaths, create_private_folder, folder_of, has_data, ignore_missing, staged, sync_folder,
+    DataPaths, create_private_folder, folder_of, has_data, ignore_missing,
+    role::{Following, Record},
+    staged, sync_folder,
 };
 use proto::{
     cairnpb::{FirstMember, Fork, SiteRole},
@@ -19,10 +21,9 @@ use tracing::{info, warn};
 use wal::{Metadata, OsVfs, Wal};
 
 use crate::{
-    Record, Remote,
+    Remote,
     check::ask_members,
     log::{self, NO_IDS},
-    record::Following,
     standby::initial_cluster,
 };
 
@@ -85,7 +86,7 @@ pub async fn is_empty_beside_primary(
     if config.site.name.is_empty()
         || has_other_start
         || DataPaths::of(config).folder.exists()
-        || Record::read(&config.data_dir)?.is_some()
+        || Record::read(config)?.is_some()
     {
         return Ok(false);
     }
@@ -113,9 +114,14 @@ pub async fn is_empty_beside_primary(
 /// The flags contradict the data, or the disk fails.
 pub fn prepare(config: &Config) -> anyhow::Result<Role> {
     let paths = DataPaths::of(config);
-    let record = match Record::read(&config.data_dir)? {
+    let record = match Record::read(config)? {
         // A member that is added to a promoted standby may have the flags of the first ones.
         None if config.site.begins_as_standby && !config.join => begin_standby(config, &paths)?,
+        Some(Record::Migration(_)) if config.site.begins_as_standby && !config.join => bail!(
+            "--cairn-standby needs an empty data directory, and {} has that of a migration. Give another --data-dir, or \
+             remove the flag",
+            config.data_dir.display()
+        ),
         Some(Record::Promoting(fork)) => promote(config, &paths, &fork)?,
         Some(Record::Joining { fork, keep_data }) => join(config, &paths, fork, keep_data)?,
         Some(Record::Demoting(fork, members)) => demote(&paths, &fork, members)?,
@@ -127,7 +133,7 @@ pub fn prepare(config: &Config) -> anyhow::Result<Role> {
         }
     };
     failpoint::SITE_AFTER_LOG.hit();
-    record.write(&config.data_dir)?;
+    record.write(config)?;
     Ok(Role {
         record: Some(record),
         is_new: true,

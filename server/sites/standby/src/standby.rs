@@ -9,7 +9,10 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use archive::KeysHash;
 use config::Config;
-use datadir::{DataPaths, create_private_folder, received};
+use datadir::{
+    DataPaths, create_private_folder, received,
+    role::{Following, Record},
+};
 use engine::RocksEngine;
 use parking_lot::Mutex;
 use process::format_error;
@@ -21,9 +24,7 @@ use tokio::sync::watch;
 use tonic::async_trait;
 use tracing::{info, warn};
 
-use crate::{
-    Log, Record, Remote, State, check::Checks, hold::Hold, record::Following, times::Times,
-};
+use crate::{Log, Remote, State, check::Checks, hold::Hold, times::Times};
 
 /// The node that serves a standby's state, and applies entries to it.
 #[async_trait]
@@ -259,9 +260,7 @@ impl Standby {
         change(&mut changed);
         if changed != *following {
             let record = Record::Standby(changed.clone());
-            record
-                .write(&self.config.data_dir)
-                .map_err(Interruption::Fatal)?;
+            record.write(&self.config).map_err(Interruption::Fatal)?;
             self.source.lock().clone_from(&changed.source);
             self.host.set_min_lease_ttl(changed.min_lease_ttl);
             *following = changed;
@@ -275,7 +274,7 @@ impl Standby {
             bail!("the member restarts");
         }
         // After a failure the file may have either content, and only a start finds out which.
-        let written = record.write(&self.config.data_dir);
+        let written = record.write(&self.config);
         failpoint::SITE_AFTER_RECORD.hit();
         self.host.restart();
         written
@@ -311,7 +310,7 @@ pub(crate) fn initial_cluster(config: &Config) -> Vec<FirstMember> {
 }
 
 fn read_following(config: &Config) -> anyhow::Result<Following> {
-    match Record::read(&config.data_dir)? {
+    match Record::read(config)? {
         Some(Record::Standby(following)) => Ok(following),
         _ => bail!(
             "{} is no data directory of a standby",

@@ -1,7 +1,7 @@
 //! A member's data directory.
 //!
 //! Owns: the names of its files and folders, durable changes to them, the conversions between the storage engine,
-//! etcd's database and received snapshots, and which errors mean damage.
+//! etcd's database and received snapshots, the record of its [`role`], and which errors mean damage.
 //!
 //! Must never know: whether a member is running. The server and the offline commands use this crate alike.
 //!
@@ -17,6 +17,7 @@ mod identity;
 mod paths;
 pub mod received;
 mod received_file;
+pub mod role;
 
 pub use copy::{check_disk, ignore_missing, prepare_log_folder, staged, with_password};
 pub use etcd::{complete_state, write_snap};

@@ -1,6 +1,7 @@
 //! What an attempt refuses before its first change.
 
 use anyhow::{anyhow, ensure};
+use datadir::role::Following;
 use process::format_error;
 use proto::cairnpb::Fork;
 use succession::{
@@ -9,7 +10,7 @@ use succession::{
 };
 
 use super::{Attempt, VOID_TOKEN};
-use crate::{hold::Report, record::Following, remote::WITHOUT_CLAIM_HINT};
+use crate::{hold::Report, remote::WITHOUT_CLAIM_HINT};
 
 impl Attempt<'_> {
     /// Returns the claim that the archive has already.
