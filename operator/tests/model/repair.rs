@@ -4,7 +4,9 @@ use crds::{
     cluster::{ExtraArg, RepairMode},
     status::condition,
 };
+use planner::etcd::{Alarm, AlarmKind};
 use serde_json::json;
+use succession::Fence;
 
 use crate::model::{
     edited_objects::RESTRICT_CLIENTS,
@@ -666,6 +668,31 @@ fn corrupt_member_is_replaced_and_alarm_disarmed() {
         member_names_after(&scenario),
         ["db-3", "db-4", "db-5", "db-6", "db-7"]
     );
+}
+
+#[test]
+fn fence_of_a_migration_stays_until_its_owner_lifts_it() {
+    let raise: fn(&mut World) = |world| {
+        world
+            .databases_and_member_id("db-0")
+            .0
+            .alarms
+            .insert(Alarm {
+                kind: AlarmKind::Corrupt,
+                member: Fence::for_return(1).alarm().member_id,
+            });
+    };
+    let lift: fn(&mut World) = |world| world.databases_and_member_id("db-0").0.alarms.clear();
+    for (replicas, members) in [(1, "db-0"), (3, "db-0 db-1 db-2")] {
+        let scenario = vec![
+            create_cluster_with_replicas(replicas),
+            Action::ChangeWorld(raise).then_continue(),
+            Action::ReconcileTimes(PASSES_BEYOND_TIMEOUTS)
+                .then_wait_for(Expect::Stalled("FencedByMigration")),
+            Action::ChangeWorld(lift).then_wait_for(Expect::Ready),
+        ];
+        assert_eq!(member_names_after(&scenario).join(" "), members);
+    }
 }
 
 #[test]

@@ -357,10 +357,6 @@ impl Fixture {
     }
 
     fn go_back(&self) {
-        self.run_doc_command("docs/kubernetes/migration.md", "paused", &[]);
-        self.wait_status("db", "the pause", TIMEOUT, |status| {
-            status["phase"] == "Paused"
-        });
         let cairn = programs_folder().join("cairn").display().to_string();
         let after_tunnel = format!(
             "for n in $(seq 100); do busybox wget -q -O - 127.0.0.1:12379/version && break; sleep 0.2; done; {cairn} migrate"
@@ -381,6 +377,11 @@ impl Fixture {
             &self.shell(&format!("{ETCDCTL} put late no 2>&1 || true")),
             &["corrupt cluster"],
         );
+        self.wait_status("db", "the fence", TIMEOUT, |status| {
+            status["conditions"]
+                .to_string()
+                .contains("FencedByMigration")
+        });
 
         let value = self.run_ok(&format!(
             "{cairn} snapshot restore back.db --data-dir returned >&2
