@@ -25,10 +25,7 @@ use state::{
     Auth, AuthInfo, AuthReply, Error, Published, Reply, Tokens,
     auth::{ROOT, token_index},
 };
-use tokio::{
-    sync::Semaphore,
-    time::{sleep, timeout},
-};
+use tokio::{sync::Semaphore, time::sleep};
 use tracing::{info, warn};
 
 use super::{
@@ -285,15 +282,15 @@ impl NodeBackend {
             return signer.user_of(token).ok_or(Error::InvalidAuthToken);
         }
         let index = token_index(token).ok_or(Error::InvalidAuthToken)?;
-        // A standby knows only its own tokens, so waiting cannot help.
-        if shared.site.is_standby && index > shared.published.load().applied.index {
+        // A standby or a superseded member knows only its own tokens, so waiting cannot help.
+        let is_alone = shared.site.is_standby || shared.site.is_superseded();
+        if is_alone && index > shared.published.load().applied.index {
             return Err(Error::InvalidAuthToken);
         }
         // This member may lag behind the one that issued the token.
-        let request_timeout = shared.settings.request_timeout();
-        timeout(request_timeout, wait_for_entry(shared, index))
-            .await
-            .map_err(|_| Error::InvalidAuthToken)?;
+        if shared.applied.load(Ordering::Acquire) < index {
+            Box::pin(self.catch_up_with_token(index)).await?;
+        }
 
         // A token holds the index before the entry that creates it. If that index is the last applied one, the creating
         // entry is still missing.
@@ -309,6 +306,17 @@ impl NodeBackend {
             username: user.ok_or(Error::InvalidAuthToken)?,
             revision: auth_store(shared).revision(),
         })
+    }
+
+    /// Waits for the entry at `index`, or for all that the cluster has. A token from before a restore is far ahead of the
+    /// log. A client that times out before its refusal would never log in again.
+    async fn catch_up_with_token(&self, index: u64) -> Result<(), Error> {
+        let shared = self.shared();
+        tokio::select! {
+            () = wait_for_entry(shared, index) => Ok(()),
+            Ok(()) = self.wait_linearizable() => Ok(()),
+            () = sleep(shared.settings.request_timeout()) => Err(Error::InvalidAuthToken),
+        }
     }
 
     /// Checks a caller's permission against a state, and returns that state for the read.

@@ -260,6 +260,49 @@ fn small_quota_and_refusing_archive_show_before_the_fence() {
 }
 
 #[test]
+fn standby_logs_in_again_after_a_restore_and_skips_its_revisions() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("password");
+    fs::write(&file, "secret").unwrap();
+    let flags = [
+        format!("--cairn-remote-password-file={}", file.display()),
+        "--bcrypt-cost=4".to_owned(),
+    ];
+    let (mut east, mut west) = start_pair(folder.path(), 1, &flags, |member| member);
+    // Two switchovers take the log, and so the standby's token, far beyond any index of the restored cluster.
+    west.run_ok("standby switchover");
+    east.wait_until_following(&west, "journal");
+    wait_until_green(&east);
+    east.run_ok("standby switchover");
+    west.wait_until_following(&east, "journal");
+    for command in [
+        "user add root:secret",
+        "user grant-role root root",
+        "auth enable",
+    ] {
+        assert_success(etcdctl(&east, command));
+    }
+    for site in [&mut east, &mut west] {
+        site.client_flags.push("--user=root:secret".to_owned());
+    }
+    west.servers[0].kill();
+    west.servers[0].restart();
+    wait_until_green(&west);
+
+    let member = back_up(folder.path(), &east);
+    restore(folder.path(), &mut east, &member, "restored");
+    east.servers[0].restart();
+    let used = revision(&east);
+    wait_until("the standby to see the restore", || {
+        let record = fs::read_to_string(folder.path().join("west0/cairn-site.json")).unwrap();
+        record.contains(&format!("\"usedRevision\":{used}"))
+    });
+    east.servers[0].kill();
+    west.run_ok(&abandon(&cluster_id(&west)));
+    assert!(revision(&west) >= used + BILLION);
+}
+
+#[test]
 fn changed_password_is_read_again_at_both_sites() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("password");
