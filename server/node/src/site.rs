@@ -23,7 +23,7 @@ use proto::{
         FirstMember, Fork, Promote, SiteChanged, SiteRole, SiteStatus, promote::Way,
         site_change::Change,
     },
-    etcdserverpb::{AlarmRequest, InternalRaftRequest, alarm_request::AlarmAction},
+    etcdserverpb::{AlarmRequest, AlarmType, InternalRaftRequest, alarm_request::AlarmAction},
 };
 use standby::{Remote, Role, Standby, find_migration_fence};
 use state::Error;
@@ -263,7 +263,13 @@ pub(crate) async fn change(shared: Arc<Shared>, change: Change) -> anyhow::Resul
         (_, Some(_)) => bail!("this is a standby: give the endpoints of the primary"),
         (Change::Promote(request), None) => match shared.site.successor.get() {
             Some(successor) => prepare_return(&shared, successor, &request).await?,
-            None => changed.fork = Some(find_promotion(&shared, request.way).await?),
+            None => {
+                changed.fork = Some(find_promotion(&shared, request.way).await?);
+                let refusal = find_write_refusal(&shared);
+                changed.warnings.extend(
+                    refusal.map(|reason| format!("the new cluster accepts no writes: {reason}")),
+                );
+            }
         },
         (Change::Rejoin(request), None) => {
             let successor = shared
@@ -364,6 +370,20 @@ async fn find_promotion(shared: &Shared, way: Option<Way>) -> anyhow::Result<For
         .filter(is_done)
         .filter(|_| shared.site.check_primary().is_ok());
     fork.context("this is no standby: give the endpoints of the site that is to become the primary")
+}
+
+/// Why a primary refuses writes.
+fn find_write_refusal(shared: &Shared) -> Option<String> {
+    let state = shared.published.load();
+    let alarm = [AlarmType::Corrupt, AlarmType::Nospace]
+        .into_iter()
+        .find(|alarm| state.alarms.is_raised(*alarm))?;
+    find_migration_fence(&state).or_else(|| {
+        Some(format!(
+            "it has the alarm {}. Remove its cause, and run 'cairn alarm disarm'",
+            alarm.as_str_name()
+        ))
+    })
 }
 
 async fn fence(shared: &Arc<Shared>, successor: &str) -> anyhow::Result<()> {

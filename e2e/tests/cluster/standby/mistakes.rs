@@ -260,6 +260,30 @@ fn small_quota_and_refusing_archive_show_before_the_fence() {
 }
 
 #[test]
+fn repeated_promotion_of_a_full_store_warns_again() {
+    let folder = tempfile::tempdir().unwrap();
+    let (east, mut west) = start_pair(folder.path(), 1, &[], |member| member);
+    west.servers.clear();
+    west.launch_standby(&[east.remote_flag(), "--quota-backend-bytes=1024".to_owned()]);
+    wait_for_problem(&west, "fill its quota");
+    west.wait_until_following(&east, "journal");
+    drop(east);
+
+    let promote = abandon(&cluster_id(&west));
+    for _ in 0..2 {
+        let outcome = west.run(&promote);
+        assert!(
+            outcome.code == 0 && outcome.errors.contains("accepts no writes"),
+            "{outcome:?}"
+        );
+        assert_fails(&west.run("put key value"), "space exceeded");
+        wait_until("the alarm", || {
+            west.run_ok("alarm list").contains("NOSPACE")
+        });
+    }
+}
+
+#[test]
 fn standby_logs_in_again_after_a_restore_and_skips_its_revisions() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("password");
