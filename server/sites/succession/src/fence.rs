@@ -87,7 +87,7 @@ impl Fence {
             .then_some(attempt)
     }
 
-    /// Says who has fenced the cluster.
+    /// Names the owner, for users.
     pub fn problem(self) -> &'static str {
         match self.owner() {
             Owner::Site => "this cluster is fenced for its standby",
