@@ -351,6 +351,9 @@ impl Node {
         };
         tokio::join!(tasks::publish_attributes(shared), look_for_successor);
         tasks::wait_for_cluster_version(shared).await;
+        if is_new {
+            crate::journal::name_history(shared).await;
+        }
     }
 
     /// Waits for the work that a restart for a new role must not interrupt.

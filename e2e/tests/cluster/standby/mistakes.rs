@@ -78,10 +78,13 @@ fn restore(folder: &Path, east: &mut Site, member: &str, token: &str) {
     assert_success(output.unwrap().into());
 }
 
-fn fill_until_truncated(folder: &Path, east: &Site) {
-    let first_segment = folder.join("east0/member/wal/0000000000000000-0000000000000000.wal");
+fn fill_until_truncated(folder: &Path, site: &Site) {
+    let first_segment = folder.join(format!(
+        "{}0/member/wal/0000000000000000-0000000000000000.wal",
+        site.name
+    ));
     wait_until("the truncation", || {
-        east.run_ok(&format!("put key {}", "v".repeat(100_000)));
+        site.run_ok(&format!("put key {}", "v".repeat(100_000)));
         !first_segment.exists()
     });
 }
@@ -212,6 +215,44 @@ fn wiped_successor_is_not_promoted_again_from_the_old_archive() {
     west.servers[0].relaunch();
     wait_for_problem(&west, "site west was promoted");
     assert_fails(&west.run(&promote), "has claimed the succession");
+}
+
+#[test]
+fn second_forced_promotion_of_one_copy_does_not_pass_for_the_first() {
+    let folder = tempfile::tempdir().unwrap();
+    let (east, mut west) = start_pair(folder.path(), 1, &short_log_flags(Kind::Cairn), |member| {
+        member
+    });
+    let promote = abandon(&cluster_id(&east));
+    drop(east);
+    west.servers[0].kill();
+    let [disk, old_disk] = ["west0", "old-disk"].map(|name| folder.path().join(name));
+    assert_success(
+        Command::new("cp")
+            .arg("-a")
+            .args([&disk, &old_disk])
+            .output()
+            .unwrap()
+            .into(),
+    );
+    west.servers[0].restart();
+    west.run_ok(&promote);
+    west.run_ok("put key precious");
+    let mut north = Site::new(folder.path(), "north", 1);
+    north.launch_standby(&[west.remote_flag()]);
+    north.wait_until_following(&west, "journal");
+    north.servers[0].kill();
+
+    wipe(folder.path(), &mut west);
+    fs::rename(old_disk, disk).unwrap();
+    west.servers[0].restart();
+    west.run_ok(&promote);
+    fill_until_truncated(folder.path(), &west);
+    assert_success(etcdctl(&west, &format!("compact {}", revision(&west))));
+    north.servers[0].relaunch();
+    wait_for_problem(&north, "another history");
+    assert_eq!(cluster_id(&north), cluster_id(&west));
+    assert_eq!(read(&north, "key"), "precious");
 }
 
 #[test]

@@ -5,12 +5,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use mvcc::{Engine, Family, Read, Store, View};
 use prost::Message;
-use proto::{
-    cairnpb::{Fork, History},
-    leasepb::Lease,
-    mvccpb::Event,
-};
-use succession::fork::{MAX_FORKS, first_revision, log_start};
+use proto::{cairnpb::Fork, leasepb::Lease, mvccpb::Event};
+use succession::fork::{MAX_FORKS, first_histories, first_revision, log_start};
 
 use crate::{
     Applied, Auth, Fatal, Members,
@@ -188,13 +184,7 @@ impl<E: Engine> Replica<E> {
             // Serializing strings and numbers cannot fail.
             let row = serde_json::to_vec(forks).unwrap_or_default();
             writer.put_row(Family::Cluster, site::FORKS_KEY, &row)?;
-            // All members must compute the same ID, and that of the new cluster is derived from the fork.
-            let history = History {
-                ids: vec![fork.cluster_id.clone()],
-                index: 0,
-                revision: first_revision(fork),
-            };
-            let row = serde_json::to_vec(&[history]).unwrap_or_default();
+            let row = serde_json::to_vec(&first_histories(fork)).unwrap_or_default();
             writer.put_row(Family::Cluster, site::HISTORIES_KEY, &row)?;
             if fork.is_forced {
                 let unused_key = format!("cairn/fork/{}", fork.cluster_id);

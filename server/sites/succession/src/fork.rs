@@ -2,7 +2,7 @@
 
 use prost::Message;
 use proto::{
-    cairnpb::{Fork, SiteRole, SiteStatus},
+    cairnpb::{Fork, History, SiteRole, SiteStatus},
     etcdserverpb::{AlarmRequest, InternalRaftRequest, RequestHeader},
     raftpb::{Entry, EntryType},
 };
@@ -69,6 +69,21 @@ pub fn first_revision(fork: &Fork) -> i64 {
     fork.revision
         .max(fork.used_revision)
         .saturating_add(if fork.is_forced { SKIPPED_REVISIONS } else { 0 })
+}
+
+/// The histories of the new cluster's first state. All members must compute the same, so the ID is that of the cluster.
+/// One copy can be promoted by force twice, so such a cluster goes on in a history that it names at random.
+pub fn first_histories(fork: &Fork) -> Vec<History> {
+    let revision = first_revision(fork);
+    let mut histories = vec![History {
+        ids: vec![fork.cluster_id.clone()],
+        index: 0,
+        revision,
+    }];
+    if fork.is_forced {
+        history::begin(&mut histories, first_entry(fork).index(), revision);
+    }
+    histories
 }
 
 /// The one of `forks` that has replaced the cluster of `own`. A cluster that was restored from a backup can have the ID
@@ -228,6 +243,27 @@ mod tests {
         assert_eq!((entry.index(), entry.term()), (1_000_000_071, 4));
         assert_eq!(entry.data(), b"\x52\x00\xa2\x06\x02\x08\x0b");
         assert_eq!(cluster_token(&fork()), "west/a/70/false");
+    }
+
+    #[test]
+    fn two_forced_promotions_of_one_state_have_different_histories() {
+        let fork = Fork {
+            is_forced: true,
+            ..fork()
+        };
+        let [first, second] = [1, 2].map(|id| {
+            let mut histories = first_histories(&fork);
+            history::name(&mut histories, id);
+            histories
+        });
+        let index = first_entry(&fork).index();
+        assert!(!history::may_replace(&second, &first, index + 1));
+
+        // A standby before 0.2.7 has one history, with both IDs.
+        let mut copy = first[..1].to_vec();
+        assert!(history::may_replace(&first, &copy, index));
+        history::name(&mut copy, 1);
+        assert!(history::may_replace(&first, &copy, index + 1));
     }
 
     #[test]
