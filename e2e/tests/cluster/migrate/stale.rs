@@ -26,6 +26,7 @@ async fn revision(source: &Source) -> i64 {
 #[tokio::test]
 async fn delete_at_the_compacted_revision_is_not_missed() {
     let source = Source::start(Kind::Etcd34, 1, &[]);
+    assert_success(source.etcdctl("put kept v"));
     assert_success(source.etcdctl("put deleted v"));
     let mut migration = source.follow(&[]);
     migration.new[0].kill();
@@ -36,7 +37,7 @@ async fn delete_at_the_compacted_revision_is_not_missed() {
     migration.wait_until_following();
     migration.cut_over(&source.servers);
     assert_eq!(assert_success(source.etcdctl("get deleted")), "");
-    assert_eq!(revision(&source).await, 3);
+    assert_eq!(revision(&source).await, 4);
 }
 
 #[test]
@@ -70,7 +71,7 @@ fn copy_of_a_wiped_source_is_saved() {
 
 #[tokio::test]
 async fn copy_is_saved_when_a_wiped_source_has_overtaken_it() {
-    for (key, compacts) in [("key", false), ("other", true)] {
+    for (key, compacts) in [("key", false), ("other", true), ("deleted", true)] {
         let mut source = Source::start(Kind::Etcd35, 1, &[]);
         assert_success(source.etcdctl("put key precious"));
         let migration = source.follow(&[]);
@@ -82,6 +83,7 @@ async fn copy_is_saved_when_a_wiped_source_has_overtaken_it() {
             assert_success(source.etcdctl(&format!("put {key} new")));
         }
         if compacts {
+            assert_success(source.etcdctl("del deleted"));
             assert_success(source.etcdctl(&format!("compact {}", revision(&source).await)));
         }
 

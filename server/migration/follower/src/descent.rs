@@ -47,7 +47,7 @@ impl Follower {
             .map(|response| response.kvs == [kv]))
     }
 
-    /// Whether the source's oldest keys are those of the copy at `revision`. If it has only new keys, the copy must have
+    /// Whether the source's oldest keys are those of the copy at `revision`. If it has no old keys, the copy must have
     /// nothing that was meant to last.
     pub(crate) async fn has_old_keys(
         &self,
@@ -57,11 +57,9 @@ impl Follower {
         let mut request = first_page();
         loop {
             let page = voter.read(request.clone()).await?.unwrap_or_default();
-            let Some(last) = page.kvs.last() else {
-                // A source without keys was more likely emptied than wiped, filled and emptied.
-                return Ok(true);
-            };
-            request.key = next_key(&last.key);
+            if let Some(last) = page.kvs.last() {
+                request.key = next_key(&last.key);
+            }
             let verdict = self.replica.with(move |replica| {
                 match compare_keys(replica, page.kvs, revision)? {
                     None if !page.more => has_only_leased_keys(replica).map(Some),
