@@ -354,6 +354,7 @@ impl Node {
         if is_new {
             crate::journal::name_history(shared).await;
         }
+        site::heartbeat::check_restore(shared).await;
     }
 
     /// Waits for the work that a restart for a new role must not interrupt.
@@ -506,7 +507,7 @@ fn spawn_member_tasks(
         tasks.spawn(site::watch(Arc::clone(shared)));
     }
     if config.site.archive.is_some() {
-        tasks.spawn(site::watch_archive(Arc::clone(shared)));
+        tasks.spawn(site::heartbeat::watch(Arc::clone(shared)));
     }
     if config.lease_checkpoint {
         shared.lock_lessor().enable_checkpoints();

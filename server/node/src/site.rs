@@ -1,6 +1,7 @@
 //! The role of a member's site: what it refuses, and the changes that a primary makes. A primary is fenced before a
 //! switchover, and watches the other site for a successor. `site/host.rs` connects a standby to the node.
 
+pub(crate) mod heartbeat;
 pub(crate) mod host;
 
 use std::{
@@ -44,8 +45,6 @@ use crate::{
 
 /// How often a primary asks the other site for a successor, and tells absent members of its own promotion.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// The longest time between two looks at the other site's archive, whose requests are billed.
-const MAX_ARCHIVE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// A member's site.
 pub(crate) struct Site {
@@ -63,6 +62,8 @@ pub(crate) struct Site {
     /// Whether the record names the next role.
     is_restarting: Mutex<bool>,
     other: Mutex<OtherSite>,
+    /// The ID of a cluster that accepts writes at the other site, if only its archive shows that.
+    archived_rival: Mutex<Option<String>>,
     /// The highest revision that the other site has shown. A restore may have raised it.
     other_revision: AtomicI64,
 }
@@ -92,6 +93,7 @@ impl Site {
             cancellation: tokio::sync::RwLock::default(),
             is_restarting: Mutex::new(false),
             other: Mutex::default(),
+            archived_rival: Mutex::default(),
             other_revision: AtomicI64::new(0),
         })
     }
@@ -204,6 +206,7 @@ pub(crate) async fn status(shared: &Shared) -> anyhow::Result<SiteStatus> {
     status.is_cancelling = is_cancelling;
     if !site.is_standby {
         let OtherSite { error, rival } = site.other.lock().clone();
+        let rival = rival.or_else(|| site.archived_rival.lock().clone());
         let blind = error
             .map(|error| format!("it would not notice a promotion of the other site: {error}"));
         let doubled = rival.as_ref().map(|id| {
@@ -620,36 +623,6 @@ pub(crate) async fn watch(shared: Arc<Shared>) {
         {
             let _ =
                 propose_alarm(&shared, AlarmAction::Activate, Fence::for_site(&fork.site)).await;
-        }
-    }
-}
-
-/// The task that finds the successor of a restored cluster by its heartbeat. With a new cluster ID, no claim names this one.
-pub(crate) async fn watch_archive(shared: Arc<Shared>) {
-    let (site, mut last_beat, mut interval) = (&shared.site, None, WATCH_INTERVAL);
-    while !site.is_superseded() {
-        sleep(interval).await;
-        interval = (2 * interval).min(MAX_ARCHIVE_INTERVAL);
-        let is_restored = shared.published.load().histories.len() > 1;
-        if !is_restored || !site.remote.ask().await.statuses.is_empty() {
-            last_beat = None;
-            continue;
-        }
-        let (Some(other), Ok(own)) = (site.remote.ask_archive().await, status(&shared).await)
-        else {
-            continue;
-        };
-
-        // The restore may have been made because that site has just died, so only a new heartbeat counts.
-        let is_alive = last_beat
-            .replace(other.current_at)
-            .is_some_and(|last| last < other.current_at);
-        if is_alive
-            && other.site != own.site
-            && let Some(fork) = yield_to(&own, &other)
-            && let Err(error) = give_way(&shared, fork, false).await
-        {
-            return shared.fail_node(format_error(&error));
         }
     }
 }

@@ -792,6 +792,52 @@ fn restore_with_a_new_id_finds_its_successor_in_the_archive() {
     west.run_ok("put key value");
 }
 
+/// Starts east from a backup of west. Each knows only the archive of the other. Returns both, and their archivers.
+fn restore_at_the_other_site(folder: &Path, original_runs: bool) -> (Site, Site, [Process; 2]) {
+    let [mut east, mut west] =
+        [("east", 1), ("west", 3)].map(|(name, size)| Site::new(folder, name, size));
+    east.start_primary(&[west.archive_flag()]);
+    let member = assert_success(etcdctl(&east, "member list"));
+    east.servers[0].kill();
+    west.start_primary(&[east.archive_flag()]);
+    let archivers = [&east, &west].map(Site::start_archiver);
+    let mut north = Site::new(folder, "north", 1);
+    north.launch_standby(&[west.archive_flag()]);
+    wait_until_green(&north);
+
+    back_up(folder, &west.client_of(0..1));
+    if !original_runs {
+        west.servers.iter_mut().for_each(Server::kill);
+    }
+    restore(folder, &mut east, &member, "another");
+    east.servers[0].restart();
+    (east, west, archivers)
+}
+
+#[test]
+#[ignore = "it waits for heartbeats: make full SHARD=standby"]
+fn restore_takes_no_write_beside_an_original_that_only_the_archive_shows() {
+    let folder = tempfile::tempdir().unwrap();
+    let original_runs = true;
+    let (east, west, _archivers) = restore_at_the_other_site(folder.path(), original_runs);
+    assert_ne!(east.run("put key stale").code, 0);
+    east.wait_for_all(|status| status["role"] == "superseded");
+    west.run_ok("put key value");
+}
+
+#[test]
+#[ignore = "it waits for heartbeats: make full SHARD=standby"]
+fn original_gives_way_to_a_used_restore_that_only_the_archive_shows() {
+    let folder = tempfile::tempdir().unwrap();
+    let original_runs = false;
+    let (east, mut west, _archivers) = restore_at_the_other_site(folder.path(), original_runs);
+    east.run_ok("put key new");
+    west.servers.iter_mut().for_each(Server::relaunch);
+    west.wait_for_all(|status| status["role"] == "superseded");
+    east.run_ok("put key value");
+    wait_until_green(&east);
+}
+
 #[test]
 #[ignore = "a promotion waits a minute for the token: make full SHARD=standby"]
 fn void_token_keeps_the_delay_of_a_standby_that_cannot_ask() {

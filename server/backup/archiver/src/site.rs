@@ -43,7 +43,7 @@ pub(super) async fn run(archive: Archive, members: Members) {
         let current = answers.iter().filter(|(_, status)| {
             status.has_leader && !status.site.is_empty() && status.role() != SiteRole::Superseded
         });
-        if let Some((member, status)) = current.max_by_key(|(_, status)| status.index) {
+        if let Some((member, status)) = current.clone().max_by_key(|(_, status)| status.index) {
             let cluster_id = &status.cluster_id;
             let is_recent =
                 |(id, at): &(String, Instant)| id == cluster_id && at.elapsed() < HASH_INTERVAL;
@@ -52,6 +52,8 @@ pub(super) async fn run(archive: Archive, members: Members) {
                 tokio::spawn(take_hash(members.clone(), member.clone(), hashes.clone()));
             }
             let hash = last_hash.borrow().clone();
+            // Only the leader may know it.
+            let rival = current.map(|(_, status)| status.rival.clone()).max();
             let heartbeat = Heartbeat {
                 time,
                 index: status.index,
@@ -59,6 +61,8 @@ pub(super) async fn run(archive: Archive, members: Members) {
                 lineage: status.histories.clone(),
                 forks: status.forks.clone(),
                 is_fenced: status.role() == SiteRole::Fenced,
+                site: status.site.clone(),
+                rival: rival.unwrap_or_default(),
                 hash: hash
                     .filter(|(id, _)| id == cluster_id)
                     .map(|(_, hash)| hash),

@@ -185,15 +185,21 @@ impl Remote {
         }
     }
 
-    /// The promoted cluster that writes to the other site's archive. `current_at` is the time of its last heartbeat.
+    /// The primary that has last written to the other site's archive. `current_at` is the time of its heartbeat.
     pub async fn ask_archive(&self) -> Option<SiteStatus> {
         let (history, beat) = self.current_history().await.ok()?;
+        if beat.is_fenced {
+            return None;
+        }
+        // Before 0.2.7, only the promotion names the site.
         let fork = beat
             .forks
             .last()
-            .filter(|fork| fork.cluster_id == history.cluster_id && !beat.is_fenced)?;
-        Some(SiteStatus {
-            site: fork.site.clone(),
+            .filter(|fork| fork.cluster_id == history.cluster_id);
+        let site = fork.map_or(beat.site, |fork| fork.site.clone());
+        (!site.is_empty()).then(|| SiteStatus {
+            site,
+            rival: beat.rival,
             cluster_id: history.cluster_id,
             revision: beat.revision,
             current_at: beat.time,
@@ -203,7 +209,8 @@ impl Remote {
         })
     }
 
-    pub(crate) async fn has_recent_heartbeat(&self) -> bool {
+    /// Whether the other site's archiver has run within the last minute, by the clocks of both.
+    pub async fn has_recent_heartbeat(&self) -> bool {
         self.current_history()
             .await
             .is_ok_and(|(_, beat)| is_recent(&beat))

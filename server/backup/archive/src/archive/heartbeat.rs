@@ -39,6 +39,10 @@ pub struct Heartbeat {
     pub lineage: Vec<History>,
     /// Whether the cluster has stopped its writes for a successor.
     pub is_fenced: bool,
+    /// The name of its site; empty before 0.2.7.
+    pub site: String,
+    /// The cluster that it finds accepting writes at the other site, or empty.
+    pub rival: String,
 }
 
 /// etcd's hash of the keys up to a revision. It depends on the compacted revision.

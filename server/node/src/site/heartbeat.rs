@@ -1,0 +1,110 @@
+//! Finds a second primary by the heartbeat in its archive, while no member of that site answers. A restore makes no claim,
+//! and with a new cluster ID no claim names it.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use process::format_error;
+use proto::cairnpb::SiteStatus;
+use succession::fork::{find_successor, yield_to};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{WATCH_INTERVAL, give_way, status};
+use crate::shared::Shared;
+
+/// The time between two looks at the archive, whose requests are billed: at most, and beside a second primary.
+const MAX_INTERVAL: Duration = Duration::from_secs(20);
+const RIVAL_INTERVAL: Duration = Duration::from_secs(3);
+/// A running archiver writes two heartbeats in this time.
+const SILENCE: Duration = Duration::from_secs(12);
+
+/// The task of a member with an archive of the other site.
+pub(crate) async fn watch(shared: Arc<Shared>) {
+    let site = &shared.site;
+    let (mut last_beat, mut interval, mut heard_at) = (None, WATCH_INTERVAL, Instant::now());
+    while !site.is_superseded() {
+        sleep(interval).await;
+        // One member is enough. If that gives way, it raises the fence, and then the others look too.
+        if shared.leader() != shared.settings.member_id && !site.is_fenced.load(Ordering::Acquire) {
+            (last_beat, interval) = (None, WATCH_INTERVAL);
+            *site.archived_rival.lock() = None;
+            continue;
+        }
+
+        // A restore may have been made because that site has just died, so only a new heartbeat counts.
+        let other = ask(&shared).await;
+        let time = other.as_ref().map_or(0, |other| other.current_at);
+        let earlier = last_beat.replace(time);
+        let is_new = earlier.is_some_and(|earlier| earlier != time);
+        match other {
+            Some(other) if is_new && earlier != Some(0) => {
+                heard_at = Instant::now();
+                *site.archived_rival.lock() = Some(other.cluster_id.clone());
+                settle(&shared, &other).await;
+            }
+            Some(_) if is_new => heard_at = Instant::now(),
+            Some(_) if heard_at.elapsed() < SILENCE => {}
+            _ => *site.archived_rival.lock() = None,
+        }
+        interval = if heard_at.elapsed() < SILENCE {
+            RIVAL_INTERVAL
+        } else {
+            (2 * interval).min(MAX_INTERVAL)
+        };
+    }
+}
+
+/// Makes a restored cluster wait for the next heartbeat of a primary that would replace it. After its first write, one of
+/// the two would lose writes.
+pub(crate) async fn check_restore(shared: &Arc<Shared>) {
+    let is_unused = {
+        let state = shared.published.load();
+        matches!(&state.histories[..], [.., _, last] if last.index == 0 && last.revision == state.view.revision())
+    };
+    let find_winner = async {
+        if !is_unused || !shared.site.remote.has_recent_heartbeat().await {
+            return None;
+        }
+        let first = ask(shared).await?;
+        yield_to(&status(shared).await.ok()?, &first)?;
+        loop {
+            sleep(WATCH_INTERVAL).await;
+            if let Some(other) = ask(shared).await
+                && other.current_at != first.current_at
+            {
+                return Some(other);
+            }
+        }
+    };
+    if let Ok(Some(other)) = timeout(SILENCE, find_winner).await {
+        settle(shared, &other).await;
+    }
+}
+
+async fn ask(shared: &Shared) -> Option<SiteStatus> {
+    let site = &shared.site;
+    if !site.remote.ask().await.statuses.is_empty() {
+        return None;
+    }
+    let other = site.remote.ask_archive().await?;
+    (other.site != site.config.site.name).then_some(other)
+}
+
+/// Gives way if `other`, which is alive, has replaced this cluster.
+async fn settle(shared: &Arc<Shared>, other: &SiteStatus) {
+    let settled = async {
+        let own = status(shared).await?;
+        let successor = find_successor(&own, &other.forks).cloned();
+        // Any writer of the archive can cause this, so it never replaces data.
+        let may_clear = false;
+        match successor.or_else(|| yield_to(&own, other)) {
+            Some(fork) => give_way(shared, fork, may_clear).await,
+            None => Ok(()),
+        }
+    };
+    if let Err(error) = settled.await {
+        shared.fail_node(format_error(&error));
+    }
+}
