@@ -842,7 +842,7 @@ fn original_gives_way_to_a_used_restore_that_only_the_archive_shows() {
 #[ignore = "a promotion waits a minute for the token: make full SHARD=standby"]
 fn void_token_keeps_the_delay_of_a_standby_that_cannot_ask() {
     let folder = tempfile::tempdir().unwrap();
-    let (east, west, _archiver) = start_archive_pair(
+    let (east, west, archiver) = start_archive_pair(
         folder.path(),
         &[
             "--cairn-standby-delay=1h",
@@ -867,8 +867,25 @@ fn void_token_keeps_the_delay_of_a_standby_that_cannot_ask() {
         })
     });
 
+    // Without a heartbeat, only the log shows that the token is void.
+    drop(archiver);
+    let heartbeats = format!(
+        "{}/v1/sites/{}.heartbeats",
+        east.archive(),
+        cluster_id(&east)
+    );
+    fs::remove_dir_all(&heartbeats).unwrap();
     assert_fails(&west.run(&void), "no majority has reached the state");
     assert_eq!(read(&west, "key"), "");
-    west.run_ok(&demote());
+
+    let valid = demote();
+    let _archiver = east.start_archiver();
+    wait_until("a heartbeat", || {
+        let mut files = fs::read_dir(&heartbeats).into_iter().flatten();
+        files.any(|file| file.unwrap().path().extension() == Some("json".as_ref()))
+    });
+    assert_fails(&west.run(&void), "its token is void");
+    assert_eq!(read(&west, "key"), "");
+    west.run_ok(&valid);
     assert_eq!(read(&west, "key"), "waits");
 }

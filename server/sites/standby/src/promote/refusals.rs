@@ -5,6 +5,7 @@ use datadir::role::Following;
 use process::format_error;
 use proto::cairnpb::Fork;
 use succession::{
+    Token,
     fork::{first_revision, is_same_standby},
     history,
 };
@@ -140,6 +141,17 @@ impl Attempt<'_> {
                 primary.is_empty() || primary.iter().any(|(_, status)| status.token == token),
                 VOID_TOKEN
             );
+            // After a second demotion, the log ends behind the same fence.
+            if primary.is_empty()
+                && let Ok((_, beat)) = self.standby.remote.current_history().await
+                && history::is_same(
+                    history::ids(&beat.lineage),
+                    history::ids(&self.standby.histories()),
+                )
+            {
+                let token: Token = token.parse().map_err(anyhow::Error::msg)?;
+                ensure!(beat.revision <= token.revision, VOID_TOKEN);
+            }
         }
         Ok(())
     }
