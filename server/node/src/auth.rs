@@ -283,8 +283,7 @@ impl NodeBackend {
         }
         let index = token_index(token).ok_or(Error::InvalidAuthToken)?;
         // A standby or a superseded member knows only its own tokens, so waiting cannot help.
-        let is_alone = shared.site.is_standby || shared.site.is_superseded();
-        if is_alone && index > shared.published.load().applied.index {
+        if shared.site.is_alone() && index > shared.published.load().applied.index {
             return Err(Error::InvalidAuthToken);
         }
         // This member may lag behind the one that issued the token.

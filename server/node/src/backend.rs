@@ -160,8 +160,8 @@ impl NodeBackend {
     ) -> Option<Result<Reply, Error>> {
         let (shared, site) = (&self.shared, &self.shared.site);
         let tokens = (shared.authenticator.simple_tokens(), shared.now());
-        let is_alone = site.is_standby || site.is_superseded();
-        let answer = is_alone
+        let answer = site
+            .is_alone()
             .then(|| state::site::answer_locally(&shared.published.load(), user, request, tokens));
         let is_refused = site.is_standby || state::site::uses_data(request);
         answer.flatten().or(is_refused.then_some(Err(refusal)))

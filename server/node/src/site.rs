@@ -26,7 +26,7 @@ use proto::{
     },
     etcdserverpb::{AlarmRequest, AlarmType, InternalRaftRequest, alarm_request::AlarmAction},
 };
-use standby::{Remote, Role, Standby, find_migration_fence};
+use standby::{Remote, Role, Standby, find_full_quota, find_migration_fence};
 use state::Error;
 use succession::{
     Fence, Token,
@@ -100,6 +100,11 @@ impl Site {
 
     pub fn is_superseded(&self) -> bool {
         self.successor.get().is_some()
+    }
+
+    /// Whether this member handles logins without its cluster.
+    pub fn is_alone(&self) -> bool {
+        self.is_standby || self.is_superseded()
     }
 
     /// Fails unless this site may change data and vouch for it.
@@ -380,11 +385,12 @@ fn find_write_refusal(shared: &Shared) -> Option<String> {
     let state = shared.published.load();
     let alarm = [AlarmType::Corrupt, AlarmType::Nospace]
         .into_iter()
-        .find(|alarm| state.alarms.is_raised(*alarm))?;
-    find_migration_fence(&state).or_else(|| {
+        .find(|alarm| state.alarms.is_raised(*alarm));
+    let full = find_full_quota(state.view.size_in_use(), shared.settings.quota_bytes);
+    find_migration_fence(&state).or(full).or_else(|| {
         Some(format!(
             "it has the alarm {}. Remove its cause, and run 'cairn alarm disarm'",
-            alarm.as_str_name()
+            alarm?.as_str_name()
         ))
     })
 }

@@ -74,13 +74,8 @@ impl Standby {
     /// Why a cluster with this member would accept no writes.
     pub(crate) fn find_refusal(&self) -> Option<String> {
         let primary_bytes = self.progress.lock().checks.primary_bytes;
-        let (size, quota) = (
-            self.host.state().view.size_in_use().max(primary_bytes),
-            state::cost::quota(self.config.quota_bytes)?,
-        );
-        (size + MIN_FREE_BYTES > quota).then(|| {
-            format!("its {size} bytes fill its quota of {quota}. Raise its --quota-backend-bytes")
-        })
+        let size = self.host.state().view.size_in_use().max(primary_bytes);
+        find_full_quota(size, self.config.quota_bytes)
     }
 
     /// The members of the followed cluster that answer, the newest first.
@@ -296,6 +291,14 @@ impl Standby {
             }
         })
     }
+}
+
+/// Why a store of `size` bytes accepts no writes with this `--quota-backend-bytes`.
+pub fn find_full_quota(size: i64, quota_bytes: i64) -> Option<String> {
+    let quota = state::cost::quota(quota_bytes)?;
+    (size + MIN_FREE_BYTES > quota).then(|| {
+        format!("its {size} bytes fill its quota of {quota}. Raise its --quota-backend-bytes")
+    })
 }
 
 /// The reports of those members of the site that answer.
