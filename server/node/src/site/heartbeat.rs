@@ -27,7 +27,7 @@ pub(crate) async fn watch(shared: Arc<Shared>) {
     while !site.is_superseded() {
         sleep(interval).await;
         // One member is enough. If that gives way, it raises the fence, and then the others look too.
-        if shared.leader() != shared.settings.member_id && !site.is_fenced.load(Ordering::Acquire) {
+        if !shared.is_leader() && !site.is_fenced.load(Ordering::Acquire) {
             (last_beat, interval) = (None, WATCH_INTERVAL);
             *site.archived_rival.lock() = None;
             continue;

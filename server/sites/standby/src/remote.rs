@@ -195,7 +195,7 @@ impl Remote {
         let fork = beat
             .forks
             .last()
-            .filter(|fork| fork.cluster_id == history.cluster_id);
+            .filter(|fork| beat.site.is_empty() && fork.cluster_id == history.cluster_id);
         let site = fork.map_or(beat.site, |fork| fork.site.clone());
         (!site.is_empty()).then(|| SiteStatus {
             site,

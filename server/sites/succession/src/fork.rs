@@ -7,7 +7,7 @@ use proto::{
     raftpb::{Entry, EntryType},
 };
 
-use crate::history;
+use crate::{Fence, Token, history};
 
 /// A forced promotion skips this many revisions, which the old primary may have issued or still issue.
 pub const SKIPPED_REVISIONS: i64 = 1_000_000_000;
@@ -111,8 +111,12 @@ pub fn yield_to(own: &SiteStatus, other: &SiteStatus) -> Option<Fork> {
             .map_or(0, |history| history.revision)
             .max(promoted_at)
     };
-    // Each must name the other, or a wrong endpoint would stop a cluster that has nothing to do with it.
-    let are_rivals = other.rival == own.cluster_id && own.rival == other.cluster_id;
+    // Each must name the other, or a wrong endpoint would stop a cluster that has nothing to do with it. But the first
+    // member that gives way raises the fence, and then `other` names no rival any more.
+    let token = own.token.parse::<Token>();
+    let is_fenced_for_it = token.is_ok_and(|token| token.fence == Fence::for_site(&other.site));
+    let are_rivals =
+        own.rival == other.cluster_id && (other.rival == own.cluster_id || is_fenced_for_it);
     let loses = other.role() == SiteRole::Primary
         && find_successor(other, &own.forks).is_none()
         && !is_outdated_backup(other, own)
@@ -325,6 +329,22 @@ mod tests {
         assert_eq!(yield_to(&promoted, &empty), None);
         assert_eq!(yield_to(&empty, &primary("b", "", vec![fork()])), None);
         assert_eq!(yield_to(&empty, &primary("b", "c", vec![])), None);
+
+        let mut winner = primary("b", "", vec![fork()]);
+        winner.site = "west".into();
+        for (successor, yields) in [("west", true), ("north", false)] {
+            let token = Token {
+                cluster_id: "c".into(),
+                revision: 1,
+                digest: 0,
+                fence: Fence::for_site(successor),
+            };
+            let fenced = SiteStatus {
+                token: token.to_string(),
+                ..empty.clone()
+            };
+            assert_eq!(yield_to(&fenced, &winner).is_some(), yields);
+        }
     }
 
     #[test]
