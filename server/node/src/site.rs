@@ -55,6 +55,8 @@ pub(crate) struct Site {
     pub standby: OnceLock<Arc<Standby>>,
     /// Whether the published state has a fence.
     pub is_fenced: AtomicBool,
+    /// Whether the start has yet to look at the other site. An expired lease would count as a restore's first write.
+    pub is_unchecked: AtomicBool,
     /// The fork that has replaced this cluster.
     successor: OnceLock<Fork>,
     /// Held while this member checks whether it may lift the fence, and lifts it.
@@ -85,6 +87,7 @@ impl Site {
             is_standby: role.is_standby(),
             standby: OnceLock::new(),
             is_fenced: AtomicBool::new(false),
+            is_unchecked: AtomicBool::new(!config.site.name.is_empty()),
             successor: role
                 .successor()
                 .cloned()
@@ -386,13 +389,14 @@ fn find_write_refusal(shared: &Shared) -> Option<String> {
     let alarm = [AlarmType::Corrupt, AlarmType::Nospace]
         .into_iter()
         .find(|alarm| state.alarms.is_raised(*alarm));
-    let full = find_full_quota(state.view.size_in_use(), shared.settings.quota_bytes);
-    find_migration_fence(&state).or(full).or_else(|| {
-        Some(format!(
+    let alarm = alarm.map(|alarm| {
+        format!(
             "it has the alarm {}. Remove its cause, and run 'cairn alarm disarm'",
-            alarm?.as_str_name()
-        ))
-    })
+            alarm.as_str_name()
+        )
+    });
+    let full = find_full_quota(state.view.size_in_use(), shared.settings.quota_bytes);
+    find_migration_fence(&state).or(alarm).or(full)
 }
 
 async fn fence(shared: &Arc<Shared>, successor: &str) -> anyhow::Result<()> {
@@ -622,14 +626,21 @@ pub(crate) async fn watch(shared: Arc<Shared>) {
             return shared.fail_node(format_error(&error));
         }
         journal::name_history(&shared).await;
-        // The fence stops the members that do not know the successor yet.
-        if let Some(fork) = shared.site.successor.get()
-            && !shared.site.is_fenced.load(Ordering::Acquire)
-            && shared.leader() != 0
-        {
-            let _ =
-                propose_alarm(&shared, AlarmAction::Activate, Fence::for_site(&fork.site)).await;
+        if let Some(fork) = shared.site.successor.get() {
+            raise_fence(&shared, fork).await;
         }
+    }
+}
+
+/// Stops the members that do not know the successor yet. After a failure, [`watch`] tries again.
+async fn raise_fence(shared: &Arc<Shared>, successor: &Fork) {
+    if !shared.site.is_fenced.load(Ordering::Acquire) && shared.leader() != 0 {
+        let _ = propose_alarm(
+            shared,
+            AlarmAction::Activate,
+            Fence::for_site(&successor.site),
+        )
+        .await;
     }
 }
 

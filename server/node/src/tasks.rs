@@ -76,7 +76,9 @@ async fn expire_leases(shared: Arc<Shared>) {
             if !lessor.is_primary() {
                 continue;
             }
-            if shared.site.check_primary().is_err() {
+            if shared.site.check_primary().is_err()
+                || shared.site.is_unchecked.load(Ordering::Acquire)
+            {
                 // Renewals are refused behind a fence, and the fence may be lifted again.
                 lessor.extend_by_pause(pause);
                 continue;

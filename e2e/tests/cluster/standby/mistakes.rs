@@ -280,6 +280,20 @@ fn second_forced_promotion_of_one_copy_does_not_pass_for_the_first() {
 }
 
 #[test]
+fn delayed_standby_knows_the_history_of_a_forced_promotion_at_once() {
+    let folder = tempfile::tempdir().unwrap();
+    let [mut east, mut west] = ["east", "west"].map(|name| Site::new(folder.path(), name, 1));
+    east.start_primary(&[west.remote_flag(), "--cairn-standby-delay=1h".to_owned()]);
+    west.launch_standby(&[east.remote_flag()]);
+    west.wait_until_following(&east, "journal");
+    west.run_ok(&abandon(&cluster_id(&east)));
+
+    let histories = west.wait_until_primary()["histories"].clone();
+    assert!(histories[1]["ids"][0].is_string(), "{histories}");
+    east.wait_for_all(|status| status["histories"] == histories);
+}
+
+#[test]
 fn superseded_site_returns_when_its_successor_is_gone() {
     let folder = tempfile::tempdir().unwrap();
     let (mut east, mut west, to_east) = start_cut_pair(folder.path());
@@ -796,7 +810,17 @@ fn restore_at_the_other_site(folder: &Path, original_runs: bool) -> (Site, Site,
     north.launch_standby(&[west.archive_flag()]);
     wait_until_green(&north);
 
-    back_up(folder, &west.client_of(0..1));
+    // This lease would expire while the restore waits.
+    let first = west.client_of(0..1);
+    let granted = assert_success(etcdctl(&first, "lease grant 3"));
+    assert_success(etcdctl(
+        &first,
+        &format!(
+            "put leased value --lease={}",
+            granted.split(' ').nth(1).unwrap()
+        ),
+    ));
+    back_up(folder, &first);
     if !original_runs {
         west.servers.iter_mut().for_each(Server::kill);
     }

@@ -11,7 +11,7 @@ use proto::cairnpb::SiteStatus;
 use succession::fork::{find_successor, yield_to};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{WATCH_INTERVAL, give_way, status};
+use super::{WATCH_INTERVAL, give_way, raise_fence, status};
 use crate::shared::Shared;
 
 /// The time between two looks at the archive, whose requests are billed: at most, and beside a second primary.
@@ -23,31 +23,32 @@ const SILENCE: Duration = Duration::from_secs(12);
 /// The task of a member with an archive of the other site.
 pub(crate) async fn watch(shared: Arc<Shared>) {
     let site = &shared.site;
-    let (mut last_beat, mut interval, mut heard_at) = (None, WATCH_INTERVAL, Instant::now());
+    let (mut last, mut interval, mut heard_at) = (None, WATCH_INTERVAL, Instant::now());
     while !site.is_superseded() {
         sleep(interval).await;
         // One member is enough. If that gives way, it raises the fence, and then the others look too.
         if !shared.is_leader() && !site.is_fenced.load(Ordering::Acquire) {
-            (last_beat, interval) = (None, WATCH_INTERVAL);
+            (last, interval) = (None, WATCH_INTERVAL);
             *site.archived_rival.lock() = None;
             continue;
         }
 
         // A restore may have been made because that site has just died, so only a new heartbeat counts.
         let other = ask(&shared).await;
-        let time = other.as_ref().map_or(0, |other| other.current_at);
-        let earlier = last_beat.replace(time);
-        let is_new = earlier.is_some_and(|earlier| earlier != time);
-        match other {
-            Some(other) if is_new && earlier != Some(0) => {
+        match (&last, &other) {
+            (Some(last), Some(other)) if is_later(other, last) => {
                 heard_at = Instant::now();
                 *site.archived_rival.lock() = Some(other.cluster_id.clone());
-                settle(&shared, &other).await;
+                settle(&shared, other).await;
             }
-            Some(_) if is_new => heard_at = Instant::now(),
-            Some(_) if heard_at.elapsed() < SILENCE => {}
+            (None, Some(_)) => heard_at = Instant::now(),
+            (Some(last), Some(other)) if last.cluster_id != other.cluster_id => {
+                heard_at = Instant::now()
+            }
+            _ if heard_at.elapsed() < SILENCE => {}
             _ => *site.archived_rival.lock() = None,
         }
+        last = other;
         interval = if heard_at.elapsed() < SILENCE {
             RIVAL_INTERVAL
         } else {
@@ -72,7 +73,7 @@ pub(crate) async fn check_restore(shared: &Arc<Shared>) {
         loop {
             sleep(WATCH_INTERVAL).await;
             if let Some(other) = ask(shared).await
-                && other.current_at != first.current_at
+                && is_later(&other, &first)
             {
                 return Some(other);
             }
@@ -81,6 +82,11 @@ pub(crate) async fn check_restore(shared: &Arc<Shared>) {
     if let Ok(Some(other)) = timeout(SILENCE, find_winner).await {
         settle(shared, &other).await;
     }
+    shared.site.is_unchecked.store(false, Ordering::Release);
+}
+
+fn is_later(other: &SiteStatus, earlier: &SiteStatus) -> bool {
+    other.cluster_id == earlier.cluster_id && other.current_at > earlier.current_at
 }
 
 async fn ask(shared: &Shared) -> Option<SiteStatus> {
@@ -97,12 +103,14 @@ async fn settle(shared: &Arc<Shared>, other: &SiteStatus) {
     let settled = async {
         let own = status(shared).await?;
         let successor = find_successor(&own, &other.forks).cloned();
+        let Some(fork) = successor.or_else(|| yield_to(&own, other)) else {
+            return Ok(());
+        };
+        // A write during this member's restart could make the others decide differently.
+        raise_fence(shared, &fork).await;
         // Any writer of the archive can cause this, so it never replaces data.
         let may_clear = false;
-        match successor.or_else(|| yield_to(&own, other)) {
-            Some(fork) => give_way(shared, fork, may_clear).await,
-            None => Ok(()),
-        }
+        give_way(shared, fork, may_clear).await
     };
     if let Err(error) = settled.await {
         shared.fail_node(format_error(&error));

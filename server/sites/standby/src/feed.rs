@@ -303,8 +303,18 @@ impl Standby {
     /// The history of the copy, after its ancestors.
     pub(crate) fn histories(&self) -> Vec<History> {
         let own = self.host.state().histories.to_vec();
-        if own.is_empty() {
-            self.following().histories
+        if !history::ids(&own).is_empty() {
+            return own;
+        }
+        // After a forced promotion, the entry with the ID may be delayed. A primary before 0.2.7 logs none.
+        let adopted = self.following().histories;
+        let is_related = |own: &History| {
+            adopted
+                .iter()
+                .any(|other| history::is_same(&own.ids, &other.ids))
+        };
+        if own.first().is_none_or(is_related) {
+            adopted
         } else {
             own
         }
