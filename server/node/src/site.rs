@@ -301,7 +301,10 @@ pub(crate) async fn change(shared: Arc<Shared>, change: Change) -> anyhow::Resul
             restart_as(&shared, &Record::Clearing { keep_data, members })?;
         }
         (Change::Fence(successor), None) => fence(&shared, &successor).await?,
-        (Change::Unfence(request), None) => unfence(&shared, request.force).await?,
+        (Change::Unfence(request), None) => {
+            unfence(&shared, request.force).await?;
+            changed.warnings.extend(find_write_refusal(&shared));
+        }
         (Change::Supersede(fork), None) => {
             let own = status(&shared).await?;
             ensure!(

@@ -357,6 +357,10 @@ fn repeated_promotion_of_a_full_store_warns_again() {
         );
     }
     assert_fails(&west.run("put key value"), "space exceeded");
+    assert_fails(
+        &west.run("standby cancel"),
+        "not fenced, but accepts no writes",
+    );
 }
 
 #[test]

@@ -71,7 +71,13 @@ async fn run(members: &Members, answers: &SiteStatuses, task: &StandbyTask) -> a
             print(&changed.status.unwrap_or_default().token);
         }
         StandbyTask::Cancel { force } => {
-            change(members, answers, Change::Unfence(Unfence { force: *force })).await?;
+            let changed =
+                change(members, answers, Change::Unfence(Unfence { force: *force })).await?;
+            ensure!(
+                changed.warnings.is_empty(),
+                "the cluster is not fenced, but accepts no writes: {}",
+                changed.warnings.join("; ")
+            );
             print("The cluster accepts writes.");
         }
         StandbyTask::Promote {
