@@ -18,6 +18,7 @@ use nix::{
 };
 
 use super::{
+    clients::Write,
     laws::{PATIENCE, Verdict, Violation, require},
     plan::{
         Interruption,
@@ -202,13 +203,26 @@ impl World {
             self.clients.writes_since(Timestamp::MIN),
             self.data_of(source),
         );
+        // A wiped site may have loaded, from an old archive, what an earlier promotion has reported as lost.
+        let (_, statuses) = self.status(&[self.members[member].place], All);
+        let forks = statuses
+            .iter()
+            .filter_map(|status| status["forks"].as_array()?.split_last());
+        let earlier: Vec<_> = forks.flat_map(|(_, earlier)| earlier).collect();
+        let was_abandoned = |write: &Write| {
+            earlier.iter().any(|fork| {
+                fork["isForced"] == true
+                    && fork["source"] == format!("{:x}", write.cluster_id)
+                    && fork["revision"].as_i64() < Some(write.revision)
+            })
+        };
         let expected: BTreeSet<u64> = writes
             .iter()
             .filter(|write| {
                 old_data.contains(&write.number)
                     || (write.place == source && write.acknowledged_at >= began)
             })
-            .filter(|write| write.acknowledged_at < promised_until)
+            .filter(|write| write.acknowledged_at < promised_until && !was_abandoned(write))
             .map(|write| write.number)
             .collect();
         self.check_has_writes(member, &expected)?;

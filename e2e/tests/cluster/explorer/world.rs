@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use e2e::{Kind, Link, Process, client::short_log_flags, etcdctl::Outcome, free_port, program};
+use e2e::{Kind, Link, Process, client::short_log_flags, etcdctl::Outcome, program};
 use jiff::Timestamp;
 use nix::{
     mount::{MsFlags, mount},
@@ -28,6 +28,8 @@ use super::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Each world has its own network, so all ports are free.
+const FIRST_PORT: usize = 20_000;
 
 pub struct Member {
     pub place: Place,
@@ -130,8 +132,9 @@ impl World {
     }
 
     pub fn add_member(&mut self, place: Place) {
+        let port = FIRST_PORT + 3 * self.members.len();
         let [url, peer_url, remote_url] =
-            [(); 3].map(|()| format!("http://127.0.0.1:{}", free_port()));
+            [0, 1, 2].map(|offset| format!("http://127.0.0.1:{}", port + offset));
         self.link.relay(&remote_url, &url, |_| false);
         self.clients
             .add_writer(place, self.members.len(), url.clone());
