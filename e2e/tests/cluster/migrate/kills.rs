@@ -42,6 +42,10 @@ fn migrate_with_crash(source: &Source, failpoint: &str) -> Migration {
     let is_in_follower = !failpoint.starts_with("cutover");
     let mut migration = source.follow_with(|member| match member.name() {
         "new0" if is_in_follower => member.with_failpoints(failpoint),
+        // A follower that sees the votes of a majority serves without a vote of its own.
+        _ if step == Some("followAfterCommit") => {
+            member.with_failpoints("followAfterCommit=sleep(2000)")
+        }
         _ => member,
     });
     let wait_for_crash = |migration: &mut Migration| {
