@@ -102,14 +102,21 @@ fn restore(folder: &Path, east: &mut Site, member: &str, token: &str) {
     assert_success(output.unwrap().into());
 }
 
+/// Writes until the log has none of the entries that it has now, or gets next.
 fn fill_until_truncated(folder: &Path, site: &Site) {
-    let first_segment = folder.join(format!(
-        "{}0/member/wal/0000000000000000-0000000000000000.wal",
-        site.name
-    ));
+    let put = || site.run_ok(&format!("put key {}", "v".repeat(100_000)));
+    for _ in 0..10 {
+        put();
+    }
+    let files = fs::read_dir(folder.join(format!("{}0/member/wal", site.name))).unwrap();
+    let paths = files.map(|file| file.unwrap().path());
+    let last_segment = paths
+        .filter(|path| path.extension() == Some("wal".as_ref()))
+        .max()
+        .unwrap();
     wait_until("the truncation", || {
-        site.run_ok(&format!("put key {}", "v".repeat(100_000)));
-        !first_segment.exists()
+        put();
+        !last_segment.exists()
     });
 }
 
