@@ -91,12 +91,7 @@ impl CorruptedData {
 
     /// Copies the data directories to `to`. Returns a stopped cluster whose members have the given kinds and flags.
     fn copy_to_cluster(&self, to: &Path, kinds_and_flags: [(Kind, &[&str]); 3]) -> Cluster {
-        let copied = Command::new("cp")
-            .arg("-a")
-            .arg(&self.folder)
-            .arg(to)
-            .status();
-        assert!(copied.unwrap().success());
+        e2e::process::copy(&self.folder, to);
         let members =
             self.members
                 .iter()

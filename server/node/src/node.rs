@@ -351,7 +351,8 @@ impl Node {
         };
         tokio::join!(tasks::publish_attributes(shared), look_for_successor);
         tasks::wait_for_cluster_version(shared).await;
-        if is_new {
+        // A backup or a heartbeat without the ID could not be matched with this cluster later.
+        if shared.site.has_name() && !shared.site.is_superseded() {
             crate::journal::name_history(shared).await;
         }
         site::heartbeat::check_restore(shared).await;

@@ -101,6 +101,10 @@ impl Site {
         })
     }
 
+    pub fn has_name(&self) -> bool {
+        !self.config.site.name.is_empty()
+    }
+
     pub fn is_superseded(&self) -> bool {
         self.successor.get().is_some()
     }
@@ -153,7 +157,7 @@ impl Site {
     /// Appends the metrics of a member that has a site, or was fenced by one.
     pub fn write_metrics(&self, text: &mut Text) {
         let own = self.role();
-        if self.config.site.name.is_empty() && own == SiteRole::Primary {
+        if !self.has_name() && own == SiteRole::Primary {
             return;
         }
         text.family(
@@ -289,7 +293,7 @@ pub(crate) async fn change(shared: Arc<Shared>, change: Change) -> anyhow::Resul
                 .get()
                 .context("this is a primary that no site has replaced, so it keeps its data")?;
             ensure!(
-                !shared.site.config.site.name.is_empty(),
+                shared.site.has_name(),
                 "a standby needs --cairn-site and --cairn-remote: restart this member with them"
             );
             shared
@@ -526,7 +530,7 @@ async fn give_way(shared: &Arc<Shared>, fork: Fork, may_clear: bool) -> anyhow::
         shared.published.load_full(),
     )
     .await?;
-    let can_follow = !site.config.site.name.is_empty();
+    let can_follow = site.has_name();
     let members = own_members(shared);
     match relate(&own, digest, &fork) {
         // Without the fence, the log may have writes that are not applied yet.
@@ -564,6 +568,14 @@ async fn give_way(shared: &Arc<Shared>, fork: Fork, may_clear: bool) -> anyhow::
         }
         _ => Ok(()),
     }
+}
+
+/// Gives way to a second primary, and keeps the data. Without the fence, a write during this member's restart could make
+/// the others decide differently.
+async fn fence_and_give_way(shared: &Arc<Shared>, fork: Fork) -> anyhow::Result<()> {
+    raise_fence(shared, &fork).await;
+    let may_clear = false;
+    give_way(shared, fork, may_clear).await
 }
 
 /// Records the next role, and restarts to get it. Only the first call counts.
@@ -609,10 +621,11 @@ pub(crate) async fn look_for_successor(shared: &Arc<Shared>) -> anyhow::Result<(
     }
     let own = status(shared).await?;
     let winner = rival.and_then(|rival| yield_to(&own, rival));
-    match (find_successor(&own, &forks), known.or(winner.as_ref())) {
-        (Some(fork), _) => give_way(shared, fork.clone(), true).await,
-        (None, Some(fork)) => give_way(shared, fork.clone(), false).await,
-        (None, None) => {
+    match (find_successor(&own, &forks), known, winner) {
+        (Some(fork), ..) => give_way(shared, fork.clone(), true).await,
+        (None, Some(fork), _) => give_way(shared, fork.clone(), false).await,
+        (None, None, Some(fork)) => fence_and_give_way(shared, fork).await,
+        (None, None, None) => {
             if rival.is_some() {
                 shared.site.remote.supersede(&answers, &own.forks).await;
             }

@@ -7,6 +7,7 @@ use e2e::{
     client::{channel, short_log_flags},
     etcdctl::assert_success,
     migration::migrate,
+    process::copy,
     sites::Site,
     tool,
 };
@@ -126,6 +127,15 @@ fn abandon(cluster_id: &str) -> String {
 
 fn revision(primary: &Site) -> i64 {
     primary.wait_until_primary()["revision"].as_i64().unwrap()
+}
+
+#[test]
+fn primary_has_named_its_history_when_it_serves() {
+    let folder = tempfile::tempdir().unwrap();
+    let [mut east, west] = ["east", "west"].map(|name| Site::new(folder.path(), name, 1));
+    east.start_primary(&[west.remote_flag()]);
+    let status = &east.statuses()[0];
+    assert!(status["histories"][0]["ids"][0].is_string(), "{status}");
 }
 
 #[test]
@@ -258,14 +268,7 @@ fn second_forced_promotion_of_one_copy_does_not_pass_for_the_first() {
     drop(east);
     west.servers[0].kill();
     let [disk, old_disk] = ["west0", "old-disk"].map(|name| folder.path().join(name));
-    assert_success(
-        Command::new("cp")
-            .arg("-a")
-            .args([&disk, &old_disk])
-            .output()
-            .unwrap()
-            .into(),
-    );
+    copy(&disk, &old_disk);
     west.servers[0].restart();
     west.run_ok(&promote);
     west.run_ok("put key precious");
@@ -356,14 +359,18 @@ fn repeated_promotion_of_a_full_store_warns_again() {
     drop(east);
 
     let promote = abandon(&cluster_id(&west));
-    for _ in 0..2 {
+    let assert_warns = || {
         let outcome = west.run(&promote);
         assert!(
             outcome.code == 0 && outcome.errors.contains("accepts no writes"),
             "{outcome:?}"
         );
-    }
+    };
+    assert_warns();
+    assert_warns();
+    // The first write raises the alarm.
     assert_fails(&west.run("put key value"), "space exceeded");
+    assert_warns();
     assert_fails(
         &west.run("standby cancel"),
         "not fenced, but accepts no writes",
@@ -650,11 +657,7 @@ fn primary_on_an_old_disk_does_not_replace_the_copy() {
             member
         });
     east.servers[0].kill();
-    let copied = Command::new("cp")
-        .args(["-a", "east0", "old"])
-        .current_dir(&folder)
-        .status();
-    assert!(copied.unwrap().success());
+    copy(&folder.path().join("east0"), &folder.path().join("old"));
     east.servers[0].restart();
     east.run_ok("put key precious");
     west.wait_until_following(&east, "journal");

@@ -8,10 +8,11 @@ use std::{
 
 use process::format_error;
 use proto::cairnpb::SiteStatus;
+use standby::is_recent;
 use succession::fork::{find_successor, yield_to};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{WATCH_INTERVAL, give_way, raise_fence, status};
+use super::{WATCH_INTERVAL, fence_and_give_way, status};
 use crate::shared::Shared;
 
 /// The time between two looks at the archive, whose requests are billed: at most, and beside a second primary.
@@ -57,7 +58,7 @@ pub(crate) async fn watch(shared: Arc<Shared>) {
     }
 }
 
-/// Makes a restored cluster wait for the next heartbeat of a primary that would replace it. After its first write, one of
+/// Makes a restored cluster wait for the next heartbeat of the other site's primary. After its first write, one of
 /// the two would lose writes.
 pub(crate) async fn check_restore(shared: &Arc<Shared>) {
     let is_unused = {
@@ -65,11 +66,13 @@ pub(crate) async fn check_restore(shared: &Arc<Shared>) {
         matches!(&state.histories[..], [.., _, last] if last.index == 0 && last.revision == state.view.revision())
     };
     let find_winner = async {
-        if !is_unused || !shared.site.remote.has_recent_heartbeat().await {
+        if !is_unused {
             return None;
         }
-        let first = ask(shared).await?;
-        yield_to(&status(shared).await.ok()?, &first)?;
+        // This heartbeat decides nothing: it may be older than the backup, and lack its history.
+        let first = ask(shared)
+            .await
+            .filter(|other| is_recent(other.current_at))?;
         loop {
             sleep(WATCH_INTERVAL).await;
             if let Some(other) = ask(shared).await
@@ -106,11 +109,8 @@ async fn settle(shared: &Arc<Shared>, other: &SiteStatus) {
         let Some(fork) = successor.or_else(|| yield_to(&own, other)) else {
             return Ok(());
         };
-        // A write during this member's restart could make the others decide differently.
-        raise_fence(shared, &fork).await;
         // Any writer of the archive can cause this, so it never replaces data.
-        let may_clear = false;
-        give_way(shared, fork, may_clear).await
+        fence_and_give_way(shared, fork).await
     };
     if let Err(error) = settled.await {
         shared.fail_node(format_error(&error));

@@ -140,7 +140,7 @@ impl Standby {
                     "the archive is that of cluster {id}, which a claim would not fence. Correct --cairn-remote-archive. If \
                      that is the restored primary, run 'cairn standby rejoin' here, or stop it and wait a minute"
                 ),
-                has_running_cluster: is_recent(&heartbeat),
+                has_running_cluster: is_recent(heartbeat.time),
             });
         }
         self.remote

@@ -352,7 +352,7 @@ impl Standby {
             !self.following().has_diverged,
             describe_other_history(source)
         );
-        // The ID of a promoted cluster does not come from flags, so it is proof by itself.
+        // After a switchover the history has the cluster's ID. That does not come from flags, so it is proof by itself.
         let own = self.histories();
         ensure!(
             history::may_replace(histories, &own, last)

@@ -210,10 +210,10 @@ impl Remote {
     }
 
     /// Whether the other site's archiver has run within the last minute, by the clocks of both.
-    pub async fn has_recent_heartbeat(&self) -> bool {
+    pub(crate) async fn has_recent_heartbeat(&self) -> bool {
         self.current_history()
             .await
-            .is_ok_and(|(_, beat)| is_recent(&beat))
+            .is_ok_and(|(_, beat)| is_recent(beat.time))
     }
 
     /// Checks that a member that gives up its data can get a new copy. `cluster_id` is that of the last known primary.
@@ -280,8 +280,9 @@ impl Remote {
     }
 }
 
-pub(crate) fn is_recent(beat: &Heartbeat) -> bool {
-    crate::now().saturating_sub(beat.time) < RECENT_MILLIS
+/// Whether a heartbeat of this time was written within the last minute.
+pub fn is_recent(time: i64) -> bool {
+    crate::now().saturating_sub(time) < RECENT_MILLIS
 }
 
 /// Fails if the other site is a standby with the writes of the cluster `successor`.
