@@ -529,6 +529,7 @@ fn start_etcd_on_snapshot(snapshot: &Path, folder: &Path) -> Server {
 }
 
 #[test]
+#[ignore = "the gate does the same with S3: make full SHARD=clouds"]
 fn deleted_keys_are_restored_from_folder() {
     let folder = tempfile::tempdir().unwrap();
     delete_and_restore(&Store::folder(folder.path()), folder.path());

@@ -208,6 +208,7 @@ fn back_up_prune_and_restore(mut store: Store, folder: &Path, missing_bucket: &s
 }
 
 #[test]
+#[ignore = "the gate does the same with S3: make full SHARD=clouds"]
 fn google_cloud_storage_holds_an_archive() {
     let folder = tempfile::tempdir().unwrap();
     back_up_prune_and_restore(Store::gcs(folder.path()), folder.path(), "NoSuchBucket");

@@ -7,6 +7,7 @@ use kube::{Api, api::ListParams, config::Kubeconfig};
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "it kills archivers under load: make full SHARD=clouds"]
 async fn two_archivers_survive_kills_and_member_replacement() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();

@@ -225,6 +225,7 @@ fn flaky_store_loses_nothing() {
 }
 
 #[test]
+#[ignore = "it waits out an outage: make full SHARD=clouds"]
 fn store_outage_is_reported_and_gap_closed() {
     let folder = tempfile::tempdir().unwrap();
     let mut store = Store::s3(folder.path(), &[]);

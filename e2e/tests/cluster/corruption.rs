@@ -542,6 +542,7 @@ fn send_peer_request(
 /// No check may raise a false alarm. Cairn and etcd members run all checks during writes, deletes, compactions, leader
 /// changes and a restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "it waits for checks under load: make full SHARD=slow"]
 async fn healthy_members_raise_no_alarm() {
     let folder = tempfile::tempdir().unwrap();
     let flags = [

@@ -70,6 +70,7 @@ async fn write_until_stopped(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "it kills each member under load: make full SHARD=slow"]
 async fn rolling_kills_lose_no_acknowledged_write() {
     let folder = tempfile::tempdir().unwrap();
     // The log is truncated continuously, so that some members catch up by snapshots.

@@ -709,6 +709,7 @@ async fn start_cluster_with_lagging_member(
 /// A member must refuse a snapshot that does not fit on its disk. Accepting it would reset the log, and leave the
 /// member without a state to start from.
 #[tokio::test]
+#[ignore = "it fills a disk: make full SHARD=slow"]
 async fn snapshot_waits_for_enough_disk_space() {
     let volume = Volume::new(2 * DISK_BYTES);
     let folder = tempfile::tempdir().unwrap();

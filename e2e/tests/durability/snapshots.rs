@@ -204,6 +204,7 @@ fn data_directory_moves_between_etcd_and_cairn() {
 
 /// The data comes from etcd 3.6, and moves on from Cairn to the newer etcd, as in an upgrade.
 #[test]
+#[ignore = "it starts etcd and Cairn many times: make full SHARD=slow"]
 fn data_directory_moves_from_etcd36_through_cairn() {
     migrate_back_and_forth(Kind::Etcd36);
 }
@@ -289,6 +290,7 @@ pub(crate) fn wal_bytes(data: &Path) -> u64 {
 }
 
 #[test]
+#[ignore = "it writes a long log: make full SHARD=slow"]
 fn log_truncation_keeps_data() {
     let folder = tempfile::tempdir().unwrap();
     let mut server = Server::start(Kind::Cairn, folder.path(), &SHORT_LOG_FLAGS);
@@ -402,6 +404,7 @@ fn database_ahead_of_log_is_taken_over() {
 }
 
 #[test]
+#[ignore = "it starts etcd and Cairn many times: make full SHARD=slow"]
 fn repeated_takeovers_keep_superseded_data() {
     let folder = tempfile::tempdir().unwrap();
     let member_folder = folder.path().join("first");

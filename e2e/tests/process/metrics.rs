@@ -647,6 +647,7 @@ async fn mixin_series_all_exist() {
 
 /// Without a quorum, a failed put counts as a failed proposal. A failed membership change does not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "it waits for timeouts: make full SHARD=slow"]
 async fn failed_proposals_count_only_client_requests() {
     let folder = tempfile::tempdir().unwrap();
     let mut outcomes = Vec::new();

@@ -18,6 +18,7 @@ const MAX_ELAPSED: i64 = 600;
 const HEADER_TAG: u8 = 0x0a;
 
 #[test]
+#[ignore = "it runs each command in each format: make full SHARD=slow"]
 fn output_matches_etcd_in_every_format() {
     let mut pair = ServerPair::start(&["--bcrypt-cost=4"]);
     for format in FORMATS {

@@ -63,6 +63,7 @@ fn recipes_run_over_stdio_against_cairn() {
 }
 
 #[test]
+#[ignore = "it starts three agents, and waits for a lease: make full SHARD=mcp"]
 fn three_agents_survive_one_being_killed() {
     let fixture = Fixture::start(Kind::Cairn, &[]);
     // Six tasks. An agent claims a task, works for `work_seconds`, and writes the square of the task's number.

@@ -81,6 +81,7 @@ fn wait_continues_on_another_member() {
 const LOSS_MARKER: &str = "lose-the-response";
 
 #[test]
+#[ignore = "it waits for timeouts: make full SHARD=mcp"]
 fn change_with_lost_response_applies_once() {
     on_etcd_and_cairn(&[], |fixture| {
         let relay = Link::to(&[fixture.server.url().to_owned()], Duration::ZERO);

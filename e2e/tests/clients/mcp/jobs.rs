@@ -285,6 +285,7 @@ fn work(endpoints: &str, seed: u64, completions: &Completions, is_over: &AtomicB
 }
 
 #[test]
+#[ignore = "eight agents work through rounds of faults: make full SHARD=mcp"]
 fn eight_agents_complete_each_job_exactly_once() {
     let (seed, rounds) = (setting("CAIRN_SEED", 1), setting("CAIRN_ROUNDS", 3));
     println!("CAIRN_SEED={seed}");

@@ -226,6 +226,7 @@ fn oversized_or_invalid_line_keeps_session_open() {
 }
 
 #[test]
+#[ignore = "it waits for a lease: make full SHARD=mcp"]
 fn claim_is_renewed_while_its_agent_is_connected() {
     on_etcd_and_cairn(&[], |fixture| {
         let start = |id: &str| StdioSession::with_flags(fixture, &["--caller-id", id]);

@@ -101,6 +101,7 @@ fn migrate_with_crash(source: &Source, failpoint: &str) -> Migration {
 
 /// A single follower has no other to learn from.
 #[test]
+#[ignore = "it crashes at each step: make full SHARD=migration"]
 fn single_follower_survives_each_crash() {
     for failpoint in FAILPOINTS {
         let source = Source::start(Kind::Etcd35, 1, &[]);

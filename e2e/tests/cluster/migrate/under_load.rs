@@ -75,6 +75,7 @@ async fn etcd_3_4_with_tls_and_users() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "the gate migrates another release under load: make full SHARD=migration"]
 async fn etcd_3_5_12_with_promoted_learners() {
     migrate_under_load(Source::start_with_promoted_learners(Kind::Etcd3512).await).await;
 }

@@ -77,6 +77,7 @@ fn switch_over_with_crashes(primary: &mut Site, standby: &mut Site, failpoint: &
 }
 
 #[test]
+#[ignore = "it crashes at each step: make full SHARD=standby"]
 fn single_members_survive_each_crash() {
     let folder = tempfile::tempdir().unwrap();
     let (mut primary, mut standby) =

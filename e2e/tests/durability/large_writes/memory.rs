@@ -453,6 +453,7 @@ fn first_seed() -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "it writes many large entries: make full SHARD=slow"]
 async fn large_entries_are_applied_within_cap() {
     check_memory(first_seed(), MEMORY_CAP + MEMORY_CAP / 8).await;
 }
