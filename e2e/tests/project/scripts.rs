@@ -140,6 +140,21 @@ fn shard_that_fails_or_runs_no_test_stays_stale() {
 }
 
 #[test]
+fn lanes_run_side_by_side_and_each_failure_counts() {
+    let checkout = Checkout::with_shards(
+        r#"lane_of() { echo $1; }
+           meet() { touch bin/$name.began && timeout 60 sh -c 'until [ $(ls bin/*.began | wc -l) = 3 ]; do sleep 0.1; done'; }
+           for lane in kubernetes servers computing; do shard $lane a 'meet && [ $name != $FAILING ]'; done
+           shard alone a '[ $(wc -l < e2e/full.txt) = 3 ] && [ $name != $FAILING ]'"#,
+    );
+    for lane in ["kubernetes", "servers", "computing", "alone"] {
+        let run = format!("rm -f bin/*.began; : > e2e/full.txt; FAILING={lane} .ci/full full");
+        assert_eq!(checkout.run(&run).code, 1, "{lane}");
+        assert_eq!(checkout.stale(), [lane]);
+    }
+}
+
+#[test]
 fn settings_of_the_shell_do_not_reach_a_shard() {
     let checkout = Checkout::with_shards("shard faults a '! printenv CAIRN_FAULTS'");
     assert_success(checkout.run("CAIRN_FAULTS=none .ci/full full"));
