@@ -40,6 +40,8 @@ const BEHIND_AFTER: u32 = 2;
 const BLOCKED_AFTER: u32 = 5;
 /// A drain ends after this long without a majority that is well. An election among the others is shorter.
 const MAJORITY_LOST_AFTER: u32 = 3;
+/// A member that has found a leader again needs this long to measure that its round trips are late.
+const SLOW_NETWORK_AFTER: u32 = 4;
 /// How long a peer's answer stays valid.
 const ANSWER_LIFETIME: u32 = 3;
 /// The pause between two attempts to transfer leadership. Each blocks writes for up to an election timeout.
@@ -350,8 +352,9 @@ impl Monitor {
         let has_majority = self.count_voters(driver, is_better_off) >= quorum(driver);
 
         if let Some(episode) = &mut self.episode {
+            let shortest = if is_cut_off { SLOW_NETWORK_AFTER } else { 0 };
+            let probation = timeout * (episode.reason.probation() << self.relapses).max(shortest);
             // A slow disk also lags, which must not hide the cause or shorten the probation.
-            let probation = timeout * (episode.reason.probation() << self.relapses);
             if reason != Reason::FarBehind || now > episode.last_symptom_at + probation {
                 episode.reason = reason;
             }

@@ -18,6 +18,7 @@ const REGRESSION_SEEDS: &[(&str, u64)] = &[
     ("etcd #18055", 9),
     ("votes that leave before they are durable", 13),
     ("a follower that drains for its slow leader", 1_039_249_878),
+    ("a drain that ends on a slow network", 286_525_733),
 ];
 
 /// Runs one world with the default settings, and first prints the command that repeats it.
