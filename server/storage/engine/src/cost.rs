@@ -497,6 +497,7 @@ impl Run {
             value_bytes: self.model.value_bytes(&key),
             ..Allowance::default()
         };
+        self.model.reserve(&key);
         // Drain the queue, so that RocksDB's counters see all reads of the write.
         self.drained_view();
         let ((), cost) = measure(|| self.write(vec![write]));

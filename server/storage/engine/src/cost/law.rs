@@ -149,6 +149,14 @@ impl Model {
         self.revision = revision;
     }
 
+    /// Makes room for one change of `key`, so that the growth of the model does not count as the cost of a write.
+    pub fn reserve(&mut self, key: &str) {
+        self.creations_and_deletions.reserve(1);
+        if let Some(history) = self.keys.get_mut(key) {
+            history.changes.reserve(1);
+        }
+    }
+
     /// The keys that exist under a prefix.
     pub fn live_keys(&self, prefix: &str) -> Vec<String> {
         let keys = self
