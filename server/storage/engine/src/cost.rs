@@ -66,6 +66,8 @@ fn requests_cost_what_they_return() {
         for shape in shapes {
             run = run.add_shape(shape);
             run.visit_tombstones_once();
+            // The gaps may have outgrown their memory during that scan, which drops those that it had recorded.
+            run.visit_tombstones_once();
             for _ in 0..WRITES_PER_SHAPE {
                 run.check_write();
                 (0..READS_PER_WRITE).for_each(|_| run.check_read());
