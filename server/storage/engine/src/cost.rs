@@ -113,6 +113,38 @@ fn merge_frees_scans_from_scattered_tombstones() {
     assert!(is_merged, "{} entries", visited_entries());
 }
 
+/// New items cut the gap that the old ones have left. RocksDB counts a step as a visited entry, and a seek not.
+#[test]
+fn refilled_queue_is_listed_without_a_seek_for_each_item() {
+    const ITEMS: usize = 3000;
+    let folder = tempfile::tempdir().unwrap();
+    let mut run = Run::new(folder.path(), 1);
+    let key = |number| format!("a/{number:07}");
+    run.write(
+        (0..ITEMS)
+            .map(|number| Write::put(key(number), 0))
+            .collect(),
+    );
+    run.drained_view();
+    run.write((0..ITEMS).map(key).map(Write::Delete).collect());
+    run.visit_tombstones_once();
+    run.write(
+        (ITEMS..2 * ITEMS)
+            .map(|number| Write::put(key(number), 0))
+            .collect(),
+    );
+
+    let view = run.drained_view();
+    let all_items = RangeRequest {
+        key: "a/".into(),
+        range_end: "a0".into(),
+        ..RangeRequest::default()
+    };
+    let (response, cost) = measure(|| view.range(&all_items).unwrap());
+    assert_eq!(response.kvs.len(), ITEMS);
+    assert!(cost.entries.abs_diff(ITEMS) < ITEMS / 10, "{cost:?}");
+}
+
 /// Each key has a row in each of three files, which is one too few for RocksDB's own merge.
 #[test]
 fn repeated_scans_get_old_rows_merged_away() {

@@ -17,6 +17,9 @@ pub(crate) const MAX_SKIPPED_ENTRIES: u64 = 64;
 /// One in this many steps of a scan of family `cur` counts the old rows that it passes. Counting costs several
 /// steps, so shorter scans never do. The number is a prime, so that it meets no round pattern of keys again and again.
 const STEPS_PER_SAMPLE: u64 = 61;
+/// Between gaps, one in this many rows is reached by a step. New keys cut a gap into pieces that may have no tombstones,
+/// and a seek for each of them would cost far more than the steps.
+const ROWS_PER_TRIED_STEP: u64 = 32;
 
 /// The cursor of an empty range.
 pub(crate) struct NoRows;
@@ -285,19 +288,21 @@ impl Cursor for GapCursor<'_> {
         self.position.extend_from_slice(current.key());
         self.position.push(0);
 
+        self.steps += 1;
         let has_crossed_run = self.no_skip_limit.take().is_some();
         if std::mem::take(&mut self.follows_gap) {
             let gaps = self.snapshot.database().gaps(self.skip_limited.family);
             if self.upper.key() == Some(&self.position[..]) {
                 self.skip_limited.row = None;
                 return Ok(());
-            } else if gaps.covers(&self.position, self.snapshot.generation) {
+            } else if !self.steps.is_multiple_of(ROWS_PER_TRIED_STEP)
+                && gaps.covers(&self.position, self.snapshot.generation)
+            {
                 self.skip_limited.row = None;
                 return self.cross_gaps();
             }
         }
 
-        self.steps += 1;
         let is_sampled = self.steps.is_multiple_of(STEPS_PER_SAMPLE);
         if has_crossed_run {
             // Return to the cursor with the skip limit, so that the next run is noticed too.
