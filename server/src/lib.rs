@@ -36,13 +36,7 @@ pub fn main() -> ExitCode {
     // Each of glibc's arenas keeps the pages that it once needed, so limit them before any thread starts.
     allocator::limit_arenas();
 
-    // Skip variables that are not UTF-8: they cannot be settings of Cairn.
-    let env = std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    let args = std::env::args_os()
-        .skip(1)
-        .map(|arg| arg.to_string_lossy().into_owned());
-    match config::parse(args, env, |path| std::fs::read(path)) {
+    match node::parse_command_line() {
         Ok(Command::Version) => {
             print!("{}", version());
             ExitCode::SUCCESS

@@ -12,7 +12,7 @@ use axum::{
 };
 use config::{Config, Follow, Url};
 use cutover::OPERATOR_HEADER;
-use datadir::role::Record;
+use datadir::role::{Migration, Record};
 use follower::{Follower, Start};
 use listen::Options;
 use process::{signals::ShutdownSignals, systemd};
@@ -27,18 +27,18 @@ use crate::{
     startup_router::StartupRouter,
 };
 
-/// Follows the source until the cut-over, if this member is part of a migration. Returns additional routes for its
-/// peer port, or `None` after a signal.
+/// Follows the source until the cut-over, if this member is part of a migration. Returns the migration that has
+/// promoted it if there is one, or `None` after a signal.
 ///
 /// # Errors
 /// The member cannot follow, or could not serve afterwards.
 pub(crate) async fn wait_until_promoted(
     config: &mut Config,
     signals: &mut ShutdownSignals,
-) -> anyhow::Result<Option<Router>> {
+) -> anyhow::Result<Option<Option<Box<Migration>>>> {
     loop {
         let settings = match Start::decide(config)? {
-            Start::Serve(routes) => return Ok(Some(routes)),
+            Start::Serve(migration) => return Ok(Some(migration)),
             Start::Follow(settings) => settings,
         };
         let mut follower = None;

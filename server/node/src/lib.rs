@@ -68,4 +68,4 @@ mod telemetry;
 mod truncate;
 mod watches;
 
-pub use self::run::{report_invalid_flags, start};
+pub use self::run::{parse_command_line, report_invalid_flags, start};

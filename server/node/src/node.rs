@@ -311,16 +311,22 @@ impl Node {
         &self.peer_runtime
     }
 
-    /// The router of the peer port.
-    pub fn peer_router(&self) -> axum::Router {
+    /// The router of the peer port, for a member that `migration` may have promoted.
+    pub fn peer_router(&self, migration: Option<Box<datadir::role::Migration>>) -> axum::Router {
         if let Some(standby) = self.shared.site.standby.get() {
             return standby.peer_router();
         }
+        let shared = Arc::clone(&self.shared);
+        let find_problem = move || site::find_end_of_migration(&shared);
+        let name = &self.shared.settings.name;
+        let promoted =
+            migration.map(|record| follower::promoted_routes(name, *record, find_problem));
         self.shared
             .transport()
             .map(Arc::clone)
             .map_or_else(axum::Router::new, peer::router)
             .merge(site::peer_router(&self.shared))
+            .merge(promoted.unwrap_or_default())
     }
 
     /// Transfers leadership, if this member is the leader and another voter is reachable.

@@ -30,6 +30,20 @@ const TASK_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 const RESTART_DELAY: Duration = Duration::from_millis(20);
 const RESTART_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// Parses the arguments, the environment and the config file of this process.
+///
+/// # Errors
+/// The problem, and how to fix it.
+pub fn parse_command_line() -> Result<config::Command, config::Error> {
+    // Skip variables that are not UTF-8: they cannot be settings of Cairn.
+    let env = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    let args = std::env::args_os()
+        .skip(1)
+        .map(|arg| arg.to_string_lossy().into_owned());
+    config::parse(args, env, |path| std::fs::read(path))
+}
+
 /// Runs a member until a signal or a fatal error, and returns the exit code.
 pub fn start(mut config: Config) -> ExitCode {
     // Mask the signals before any thread exists, so that all threads inherit the mask.
@@ -101,12 +115,13 @@ async fn run(
         config.client_memory_bytes = budget::default_bytes();
     }
 
+    datadir::role::match_record_to_data(config)?;
     if standby::is_empty_beside_primary(config, || site::peer_client(config)).await? {
         warn!("this member has no data, and the other site has: it begins as a standby");
         config.site.begins_as_standby = true;
     }
     let role = prepare_role(config)?;
-    let Some(migration_routes) = follow::wait_until_promoted(config, &mut signals).await? else {
+    let Some(migration) = follow::wait_until_promoted(config, &mut signals).await? else {
         return Ok(StopReason::Signal);
     };
 
@@ -146,7 +161,7 @@ async fn run(
     *audit = node.audit();
 
     startup_router.forward_to(api::metrics_router(node.backend()));
-    let peer_routes = node.peer_router().merge(migration_routes);
+    let peer_routes = node.peer_router(migration);
     servers.serve_peers(listeners.peers, config, &peer_routes, node.peer_runtime());
     let urls = json!(settings::select(
         &effective_settings,

@@ -21,8 +21,7 @@ use parking_lot::Mutex;
 use process::format_error;
 use proto::{
     cairnpb::{
-        FirstMember, Fork, Promote, SiteChanged, SiteRole, SiteStatus, promote::Way,
-        site_change::Change,
+        FirstMember, Fork, SiteChanged, SiteRole, SiteStatus, promote::Way, site_change::Change,
     },
     etcdserverpb::{AlarmRequest, AlarmType, InternalRaftRequest, alarm_request::AlarmAction},
 };
@@ -30,7 +29,7 @@ use standby::{Remote, Role, Standby, find_full_quota, find_migration_fence};
 use state::Error;
 use succession::{
     Fence, Token,
-    fork::{Relation, find_successor, has_missed, relate, yield_to},
+    fork::{Relation, find_abandoned, find_successor, has_missed, relate, yield_to},
 };
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -276,16 +275,20 @@ pub(crate) async fn change(shared: Arc<Shared>, change: Change) -> anyhow::Resul
         }
         (Change::Rejoin(request), Some(standby)) => standby.rejoin(request.keep_data).await?,
         (_, Some(_)) => bail!("this is a standby: give the endpoints of the primary"),
-        (Change::Promote(request), None) => match shared.site.successor.get() {
-            Some(successor) => prepare_return(&shared, successor, &request).await?,
-            None => {
-                changed.fork = Some(find_promotion(&shared, request.way).await?);
+        (Change::Promote(request), None) => {
+            let own = status(&shared).await?;
+            if let Some(Way::Abandon(cluster_id)) = &request.way
+                && let Some(successor) = find_abandoned(&own, cluster_id)
+            {
+                prepare_return(&shared, &own, &successor, request.without_claim).await?;
+            } else {
+                changed.fork = Some(find_promotion(own, request.way)?);
                 let refusal = find_write_refusal(&shared);
                 changed.warnings.extend(
                     refusal.map(|reason| format!("the new cluster accepts no writes: {reason}")),
                 );
             }
-        },
+        }
         (Change::Rejoin(request), None) => {
             let successor = shared
                 .site
@@ -324,29 +327,21 @@ pub(crate) async fn change(shared: Arc<Shared>, change: Change) -> anyhow::Resul
     Ok(changed)
 }
 
-/// Restarts a superseded member as a standby with its own data, which a forced promotion can then use.
+/// Restarts a superseded or fenced member as a standby with its own data, which a forced promotion can then use.
 async fn prepare_return(
     shared: &Shared,
+    own: &SiteStatus,
     successor: &Fork,
-    request: &Promote,
+    without_claim: bool,
 ) -> anyhow::Result<()> {
-    let Fork {
-        site, cluster_id, ..
-    } = successor;
     ensure!(
-        request.way == Some(Way::Abandon(cluster_id.clone())),
-        "site {site} has replaced this cluster. 'cairn standby rejoin' makes it a standby. If {site} is gone, run 'cairn \
-         standby promote --abandon {cluster_id}'"
-    );
-    let own_name = &shared.site.config.site.name;
-    ensure!(
-        !own_name.is_empty(),
+        shared.site.has_name(),
         "this member has no --cairn-site: start it with the name of its site"
     );
     shared
         .site
         .remote
-        .check_return(own_name, successor, request.without_claim)
+        .check_return(own, successor, without_claim)
         .await?;
 
     // Only the engine is kept. The last entries of the log may need an election to count as committed.
@@ -373,21 +368,40 @@ pub(crate) async fn wait_for_replay(shared: &Shared) {
 }
 
 /// The promotion that a repeated request has asked for.
-async fn find_promotion(shared: &Shared, way: Option<Way>) -> anyhow::Result<Fork> {
+fn find_promotion(mut own: SiteStatus, way: Option<Way>) -> anyhow::Result<Fork> {
+    if let Some(Fork {
+        site, cluster_id, ..
+    }) = &own.successor
+    {
+        bail!(
+            "site {site} has replaced this cluster. 'cairn standby rejoin' makes it a standby. If {site} is gone, run \
+             'cairn standby promote --abandon {cluster_id}'"
+        );
+    }
     let source = match way {
         Some(Way::Token(token)) => token.parse::<Token>().ok().map(|token| token.cluster_id),
         Some(Way::Abandon(cluster_id)) => Some(cluster_id),
         _ => None,
     };
-    let mut own = status(shared).await?;
+    let is_primary = own.role() == SiteRole::Primary;
     let is_done =
         |fork: &Fork| Some(&fork.source) == source.as_ref() && fork.cluster_id == own.cluster_id;
-    let fork = own
-        .forks
-        .pop()
-        .filter(is_done)
-        .filter(|_| shared.site.check_primary().is_ok());
+    let fork = own.forks.pop().filter(is_done).filter(|_| is_primary);
     fork.context("this is no standby: give the endpoints of the site that is to become the primary")
+}
+
+/// Why a cluster that has replaced an etcd no longer serves in its place.
+pub(crate) fn find_end_of_migration(shared: &Shared) -> Option<String> {
+    let fence = Fence::for_return(shared.settings.cluster_id).alarm();
+    let alarms = shared.published.load().alarms.of(AlarmType::Corrupt);
+    let problem = if alarms.contains(&fence) {
+        "'cairn migrate back' has fenced this cluster, so it lacks the later writes of etcd. To migrate again, stop its \
+         members, delete their data, and start them"
+    } else {
+        shared.site.check_primary().err()?;
+        "this cluster is fenced for another site: run 'cairn standby status'"
+    };
+    Some(problem.to_owned())
 }
 
 /// Why a primary refuses writes.
@@ -477,7 +491,8 @@ async fn check_successor_is_standby(shared: &Shared, fence: Fence) -> anyhow::Re
         .then(|| "this member has no --cairn-remote".to_owned());
     match obstacle.or(answers.errors.first().cloned()).or(unasked) {
         Some(reason) => Err(anyhow!(
-            "the successor may be the primary by now: {reason}. If you know that it was not promoted, and will not be with this token, add --force"
+            "the successor may be the primary by now: {reason}. If you know that it was not promoted, and will not be with this token, add --force. \
+             If it was promoted and is gone, run 'cairn standby promote --abandon' here, with its cluster ID"
         )),
         None => Ok(()),
     }

@@ -1,14 +1,33 @@
 //! The way back from Cairn to the release that a cluster came from.
 
+use std::{fs, path::Path};
+
 use e2e::{
-    Kind, Member,
+    Kind, Member, Server,
     etcdctl::assert_success,
-    migration::{endpoints, migrate},
+    migration::{Migration, endpoints, migrate},
     process::run_subcommand,
     program,
+    sites::Site,
 };
 
-use super::{Source, assert_fails};
+use super::{Source, assert_fails, wait_until};
+
+/// Starts an etcd on the file `back.db`.
+fn start_restored(folder: &Path, member: Member) -> Vec<Server> {
+    let restore = [
+        "snapshot",
+        "restore",
+        &format!("{}/back.db", folder.display()),
+        &format!("--name={}", member.name()),
+        &format!("--data-dir={}/{}", folder.display(), member.name()),
+        &format!("--initial-cluster={}", member.initial_cluster_entry()),
+        &format!("--initial-advertise-peer-urls={}", member.peer_url()),
+    ];
+    let (code, _, errors) = run_subcommand(&program(Kind::Cairn), &restore);
+    assert_eq!(code, Some(0), "{errors}");
+    Server::start_cluster(folder, &[member])
+}
 
 fn migrate_there_and_back(kind: Kind, release: &str) {
     let mut source = Source::start(kind, 1, &[]);
@@ -65,18 +84,7 @@ fn migrate_there_and_back(kind: Kind, release: &str) {
     migration.new[0].stop();
 
     let member = Member::new(kind, "returned").with_client_url(&url);
-    let restore = [
-        "snapshot",
-        "restore",
-        &file,
-        "--name=returned",
-        &format!("--data-dir={}/returned", folder.display()),
-        &format!("--initial-cluster={}", member.initial_cluster_entry()),
-        &format!("--initial-advertise-peer-urls={}", member.peer_url()),
-    ];
-    let (code, _, errors) = run_subcommand(&program(Kind::Cairn), &restore);
-    assert_eq!(code, Some(0), "{errors}");
-    source.servers = e2e::Server::start_cluster(&folder, &[member]);
+    source.servers = start_restored(&folder, member);
     assert_eq!(state(&source), state_in_cairn);
     assert_success(source.etcdctl(&format!("lease revoke {lease}")));
     assert_eq!(assert_success(source.etcdctl("get a")), "");
@@ -92,4 +100,69 @@ fn each_release_runs_on_the_saved_data() {
     ] {
         migrate_there_and_back(kind, release);
     }
+}
+
+#[test]
+fn second_migration_neither_serves_old_data_nor_meets_an_old_successor() {
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    let [east, mut west] = ["east", "west"].map(|name| Site::new(folder, name, 1));
+    let etcd = Member::new(Kind::Etcd, "etcd");
+    let mut old = Server::start_cluster(folder, std::slice::from_ref(&etcd));
+    let etcd = etcd.with_client_url(old[0].url());
+    let follower = Member::new(Kind::Cairn, "east0")
+        .with_client_url(&east.urls[0])
+        .with_flags(vec!["--cairn-site=east".to_owned(), west.remote_flag()]);
+    let mut migration = Migration::start(folder, &old, vec![follower]);
+    migration.wait_until_following();
+    migration.cut_over(&old);
+
+    // The standby now knows a successor of the migrated cluster.
+    west.launch_standby(&[east.remote_flag()]);
+    for (standby, primary) in [(&west, &east), (&east, &west)] {
+        standby.wait_until_following(primary, "journal");
+        standby.run_ok("standby switchover");
+    }
+    west.wait_until_following(&east, "journal");
+    east.run_ok(&format!(
+        "migrate back --from={} --etcd-version=3.7 {}/back.db",
+        east.endpoints(),
+        folder.display()
+    ));
+
+    // With its old flags the etcd has its old ID, and so will the cluster that replaces it.
+    old.clear();
+    fs::remove_dir_all(folder.join("etcd")).unwrap();
+    old = start_restored(folder, etcd);
+    let put = ["put", "key", "later", "--endpoints", old[0].url()];
+    assert_eq!(run_subcommand(&program(Kind::Cairn), &put).0, Some(0));
+    let advice = "delete their data";
+    assert_fails(&migration.run("status", &[]), advice);
+    assert_fails(&migration.run("cutover", &["--stop-command=true"]), advice);
+
+    migration.new[0].kill();
+    fs::remove_dir_all(folder.join("east0")).unwrap();
+    migration.new[0].relaunch();
+    migration.wait_until_following();
+    migration.cut_over(&old);
+    assert_eq!(east.run_ok("get key"), "key\nlater\n");
+    wait_until("a rejoin", || west.run("standby rejoin").code == 0);
+    west.wait_until_following(&east, "journal");
+}
+
+#[test]
+fn repeated_cutover_warns_of_a_source_that_takes_writes_again() {
+    let mut source = Source::start(Kind::Etcd, 1, &[]);
+    let follower = Member::new(Kind::Cairn, "new");
+    let mut migration = Migration::start(source.folder.path(), &source.servers, vec![follower]);
+    migration.wait_until_following();
+    migration.cut_over(&source.servers);
+
+    source.servers[0].kill();
+    source.servers[0].relaunch();
+    wait_until("the old member", || source.etcdctl("get key").code == 0);
+    let repeat = || migration.run("cutover", &["--stop-command=true"]);
+    assert_fails(&repeat(), "runs. Stop it");
+    assert_success(source.etcdctl("alarm disarm"));
+    assert_fails(&repeat(), "Cairn lacks them");
 }

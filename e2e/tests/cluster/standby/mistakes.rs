@@ -1,5 +1,8 @@
 //! One step beside the manual: sites that are wiped, restored, promoted twice or set up badly.
 
+mod settings;
+mod ways_back;
+
 use std::{fs, path::Path, process::Command, time::Duration};
 
 use e2e::{

@@ -193,9 +193,9 @@ pub(super) async fn restore(
         .unwrap_or_default();
     // The same holds for a standby that was promoted. An unreadable claim must not prevent a restore.
     for listing in &listings {
-        match archive.successor(&listing.history.cluster_id).await {
-            Ok(claim) => {
-                newest_revision = claim
+        match archive.claims(&listing.history.cluster_id).await {
+            Ok(claims) => {
+                newest_revision = claims
                     .iter()
                     .map(succession::fork::first_revision)
                     .fold(newest_revision, i64::max)

@@ -121,9 +121,9 @@ async fn fence_if_replaced(
     let Some((_, first)) = unaware.first() else {
         return Ok(());
     };
-    let claim = archive.successor(&first.cluster_id).await?;
+    let claims = archive.claims(&first.cluster_id).await?;
     for (member, status) in unaware {
-        if let Some(fork) = find_successor(status, claim.as_slice()) {
+        if let Some(fork) = find_successor(status, &claims) {
             warn!(
                 endpoint = member.endpoint,
                 site = fork.site,

@@ -133,7 +133,9 @@ impl<E: Engine> Replica<E> {
     /// Durably makes this the state of a new cluster, whose log begins after `applied`. The source's members, alarms
     /// and versions are dropped. The work does not depend on the number of keys, and can be repeated after a crash.
     pub fn promote(&mut self, members: &Members, applied: Applied) -> Result<(), Fatal> {
-        self.begin_cluster(members, applied, &[])
+        // An etcd has forks if it was restored from Cairn. The new cluster may get the ID of one of those ancestors.
+        let forks = site::forks(&self.view())?;
+        self.begin_cluster(members, applied, &forks, None)
     }
 
     /// Like [`Replica::promote`], for the state of a standby or of its old primary. It does nothing if the state has the
@@ -149,7 +151,7 @@ impl<E: Engine> Replica<E> {
         self.store.record_defragmentation()?;
         self.replace_leases(&self.leases()?)?;
         let (index, term) = log_start(fork);
-        self.begin_cluster(members, Applied { index, term }, &forks)
+        self.begin_cluster(members, Applied { index, term }, &forks, Some(fork))
     }
 
     /// One write changes the cluster, so a crash leaves the state of the old one or of the new one.
@@ -158,6 +160,7 @@ impl<E: Engine> Replica<E> {
         members: &Members,
         applied: Applied,
         forks: &[Fork],
+        new_fork: Option<&Fork>,
     ) -> Result<(), Fatal> {
         let mut old_rows = vec![(Family::Meta, STORAGE_VERSION_KEY.into())];
         for family in CLUSTER_FAMILIES {
@@ -180,10 +183,12 @@ impl<E: Engine> Replica<E> {
             &applied.index.to_be_bytes(),
         )?;
         writer.put_row(Family::Meta, TERM_KEY, &applied.term.to_be_bytes())?;
-        if let Some(fork) = forks.last() {
+        if !forks.is_empty() {
             // Serializing strings and numbers cannot fail.
             let row = serde_json::to_vec(forks).unwrap_or_default();
             writer.put_row(Family::Cluster, site::FORKS_KEY, &row)?;
+        }
+        if let Some(fork) = new_fork {
             let row = serde_json::to_vec(&first_histories(fork)).unwrap_or_default();
             writer.put_row(Family::Cluster, site::HISTORIES_KEY, &row)?;
             if fork.is_forced {

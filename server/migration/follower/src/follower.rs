@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 use anyhow::{Context, bail, ensure};
-use axum::Router;
 use client::Members;
 use config::{Config, Follow};
 use cutover::{Activity, ClusterId, Clusters, Status, Vote};
@@ -21,15 +20,14 @@ use tracing::{info, warn};
 use crate::{
     Source, Voter,
     replica::{Replica, SharedReplica},
-    routes,
 };
 
 /// How a member starts.
 pub enum Start {
     /// It copies this source first.
     Follow(Box<Follow>),
-    /// It serves at once. Its peer port needs these routes, which show other followers that it was promoted.
-    Serve(Router),
+    /// It serves at once. Its peer port must show other followers that this migration has promoted it.
+    Serve(Option<Box<Migration>>),
 }
 
 /// Why a piece of work has ended early.
@@ -105,23 +103,19 @@ impl Start {
             None => None,
             Some(Record::Migration(record)) => Some(record),
             // A member with a role in a pair of sites is past its migration, whatever its flags say.
-            Some(Record::Standby(_)) => return Ok(Self::Serve(Router::new())),
-            Some(_) => {
-                let routes =
-                    Migration::read(config)?.map(|record| routes::promoted(&config.name, record));
-                return Ok(Self::Serve(routes.unwrap_or_default()));
-            }
+            Some(Record::Standby(_)) => return Ok(Self::Serve(None)),
+            Some(_) => return Ok(Self::Serve(Migration::read(config)?.map(Box::new))),
         };
         if record.is_none() && config.follow.is_none() {
-            return Ok(Self::Serve(Router::new()));
+            return Ok(Self::Serve(None));
         }
 
         match (record, &config.follow, has_data(config)?) {
-            (Some(record), _, true) => Ok(Self::Serve(routes::promoted(&config.name, record))),
+            (Some(record), _, true) => Ok(Self::Serve(Some(Box::new(record)))),
             // A member that is added later may have the settings of the first ones.
-            (None, _, _) if config.join => Ok(Self::Serve(Router::new())),
+            (None, _, _) if config.join => Ok(Self::Serve(None)),
             // All pods of a cluster have the same flags, and the guard checks whose data these are.
-            (None, _, true) if config.guard.is_some() => Ok(Self::Serve(Router::new())),
+            (None, _, true) if config.guard.is_some() => Ok(Self::Serve(None)),
             (None, _, true) => bail!(
                 "--cairn-follow needs an empty data directory, and {data_dir} has the data of a member. Give another \
                  --data-dir, or remove the flag"
@@ -131,7 +125,7 @@ impl Start {
                  the directory"
             ),
             (_, Some(follow), false) => Ok(Self::Follow(Box::new(follow.clone()))),
-            (None, None, false) => Ok(Self::Serve(Router::new())),
+            (None, None, false) => Ok(Self::Serve(None)),
         }
     }
 }

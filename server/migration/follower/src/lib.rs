@@ -28,6 +28,7 @@ pub mod survey;
 mod voting;
 
 pub use follower::{Follower, Start};
+pub use routes::promoted_routes;
 pub use source::{
     Alarm, AuthState, STOPPED_AFTER, Source, Voter, alarms_of, check_version, is_nearly_full,
 };

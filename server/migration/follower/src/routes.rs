@@ -37,7 +37,12 @@ impl Follower {
 }
 
 /// The route of a member that was promoted. Other followers learn the outcome from it, also after a long downtime.
-pub(crate) fn promoted(name: &str, record: Migration) -> Router {
+/// `find_problem` says why its cluster no longer serves.
+pub fn promoted_routes(
+    name: &str,
+    record: Migration,
+    find_problem: impl Fn() -> Option<String> + Clone + Send + Sync + 'static,
+) -> Router {
     let handover = record.vote.handover.unwrap_or_default();
     let status = Status {
         name: name.to_owned(),
@@ -51,7 +56,12 @@ pub(crate) fn promoted(name: &str, record: Migration) -> Router {
         ..Status::default()
     };
     // Requests have no effect any more, and get the status too.
-    let respond = move || std::future::ready(Json(status.clone()));
+    let respond = move || {
+        std::future::ready(Json(Status {
+            problem: find_problem(),
+            ..status.clone()
+        }))
+    };
     Router::new().route(PATH, get(respond.clone()).post(respond))
 }
 

@@ -2,13 +2,19 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
+use anyhow::bail;
+use config::Command;
 use consensus::{Role, SoftState};
 use proto::raftpb::{Entry, SnapshotMetadata};
 use state::Published;
 use tokio::sync::oneshot;
+use tracing::Dispatch;
 
 use crate::{
     apply::ApplyInput,
+    auth::Authenticator,
+    run::parse_command_line,
+    security::MemberTls,
     shared::{Shared, Snapshot, StopReason},
 };
 
@@ -71,6 +77,18 @@ impl standby::Host for Host {
             role: Role::Follower,
             term: applied.term,
         });
+    }
+
+    fn check_restart(&self) -> anyhow::Result<()> {
+        let Command::Run(config) = parse_command_line()? else {
+            bail!("its command line starts no member");
+        };
+        // These would log the lines of a start each time.
+        tracing::dispatcher::with_default(&Dispatch::none(), || {
+            standby::Remote::new(&config.site)?;
+            MemberTls::load(&config, tls::ExpectedName::Host)?;
+            Authenticator::from_config(&config, Arc::default()).map(drop)
+        })
     }
 
     fn restart(&self) {

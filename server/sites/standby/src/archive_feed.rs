@@ -24,6 +24,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(6);
 /// An archiver collects entries for at most this long, and needs about this long for their times and the upload.
 const MAX_OBJECT_MILLIS: i64 = 8000;
 const UPLOAD_MILLIS: i64 = 1500;
+/// An upload may overtake a heartbeat. This many in a row that end before the copy show a primary on an older disk.
+const MAX_LOWER_BEATS: u32 = 3;
 
 /// The last poll, and when the next one is due.
 #[derive(Default)]
@@ -41,6 +43,8 @@ pub(crate) struct Cursor {
     heartbeat: HeartbeatObject,
     /// The time in the last heartbeat.
     last_beat: Option<i64>,
+    /// How many new heartbeats in a row have ended before the log.
+    lower_beats: u32,
     /// When a poll last found new entries, or a new heartbeat without any.
     confirmed_at: Instant,
     /// The time until the next poll.
@@ -111,8 +115,21 @@ impl Standby {
             .map(|log| log.before.index.min(end))
             .or(cursor.offset);
 
+        if end > earlier_end {
+            self.update_record(|following| following.has_diverged = false)?;
+        }
         if let Some(heartbeat) = &heartbeat {
+            cursor.lower_beats = if heartbeat.index < earlier_end {
+                cursor.lower_beats.saturating_add(is_beating.into())
+            } else {
+                0
+            };
             self.take_heartbeat(heartbeat, is_beating)?;
+        }
+        if cursor.lower_beats >= MAX_LOWER_BEATS {
+            // Once the primary has overtaken the copy, its entries could pass for a gap.
+            self.update_record(|following| following.has_diverged = true)?;
+            return Err(anyhow!(describe_other_history("the archive")).into());
         }
         if is_idle || end > earlier_end {
             cursor.confirmed_at = Instant::now();
@@ -163,6 +180,7 @@ impl Standby {
                 chosen_at,
                 heartbeat: HeartbeatObject::default(),
                 last_beat: None,
+                lower_beats: 0,
                 confirmed_at: chosen_at,
                 pause: Duration::ZERO,
             },
@@ -176,8 +194,9 @@ impl Standby {
         self.check_history(&heartbeat.lineage, self.applied(), "the archive")?;
 
         let mut progress = self.progress.lock();
-        // A mark beyond the log would hide those of the objects that are still to come.
-        if heartbeat.index <= self.log.extent().last_index() {
+        // A mark beyond the log would hide those of the objects that are still to come. One before its end may be of a
+        // primary that has lost entries.
+        if heartbeat.index == self.log.extent().last_index() {
             progress
                 .times
                 .add(heartbeat.index, heartbeat.time, self.delay_millis());
@@ -211,7 +230,7 @@ impl Standby {
         // Whether a recovery has kept all entries of the copy shows when they are compared.
         let first_index = 1;
         self.check_history(&newest.lineage, first_index, "the archive")?;
-        let claim = within_timeout(archive.successor(&newest.cluster_id)).await?;
+        let claim = within_timeout(archive.successor(&newest.cluster_id, &heartbeat.forks)).await?;
         self.note_successor(claim.as_slice()).await?;
         match claim {
             // The old primary may have archived writes that the new one lacks.

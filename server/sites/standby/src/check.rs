@@ -1,7 +1,7 @@
 //! What a promotion needs beside a current copy. Each member checks it all the time for its status, and the member that
 //! leads a promotion once more before the first change.
 
-use std::{convert::Infallible, time::Duration};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use anyhow::{Context, bail, ensure};
 use client::Member;
@@ -17,6 +17,7 @@ use crate::{
     find_migration_fence,
     hold::{PEER_TIMEOUT, REPORT_PATH, Report},
     remote::{ClaimCheck, is_recent},
+    run_blocking,
     standby::initial_cluster,
 };
 
@@ -25,6 +26,8 @@ const MEMBERS_INTERVAL: Duration = Duration::from_secs(1);
 /// The same for the archive, whose requests are billed: after a success, and at most after a failure.
 const ARCHIVE_INTERVAL: Duration = Duration::from_secs(600);
 const MAX_ARCHIVE_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// The same for the files that a restart reads.
+const RESTART_INTERVAL: Duration = Duration::from_secs(5);
 /// A store with less room below its quota counts as full.
 const MIN_FREE_BYTES: i64 = 4096;
 /// A forced promotion skips far more revisions, so a smaller lead of the other site needs no record.
@@ -35,6 +38,7 @@ const NOTABLE_LEAD: i64 = SKIPPED_REVISIONS / 100;
 pub(crate) struct Checks {
     members: Option<Result<(), String>>,
     archive: Option<Result<(), String>>,
+    restart_failure: Option<String>,
     /// The size of the primary's data, which a delayed copy has after a promotion.
     primary_bytes: i64,
 }
@@ -66,6 +70,7 @@ impl Standby {
         replaced
             .or_else(|| self.find_refusal())
             .or_else(|| find_migration_fence(&self.host.state()))
+            .or(checks.restart_failure)
             .or(failure(checks.archive).filter(|_| self.remote.has_archive()))
             .or(failure(checks.members))
             .or_else(|| lacks_hash.then(|| "it has not compared its hash yet".to_owned()))
@@ -93,6 +98,22 @@ impl Standby {
         }
     }
 
+    pub(crate) async fn keep_checking_restart(&self) -> anyhow::Result<Infallible> {
+        loop {
+            sleep(RESTART_INTERVAL).await;
+            let _ = self.check_restart().await;
+        }
+    }
+
+    /// A promotion ends with a restart, and by then the primary is fenced.
+    pub(crate) async fn check_restart(&self) -> anyhow::Result<()> {
+        let host = Arc::clone(&self.host);
+        let checked = run_blocking(move || host.check_restart()).await;
+        let checked = checked.context("a promotion restarts it, and it would not start again");
+        self.progress.lock().checks.restart_failure = checked.as_ref().err().map(format_error);
+        checked
+    }
+
     pub(crate) async fn keep_checking_archive(&self) -> anyhow::Result<Infallible> {
         let (mut checked_at, mut retry_delay) = (Instant::now(), Duration::ZERO);
         loop {
@@ -115,10 +136,10 @@ impl Standby {
     }
 
     pub(crate) async fn check_archive(&self) -> anyhow::Result<(ClaimCheck, Option<Mismatch>)> {
-        let source = self.source();
+        let (source, forks) = (self.source(), self.status().await?.forks);
         let (check, mismatch) = tokio::join!(
-            self.remote.check_claim(&source),
-            self.find_mismatch(&source)
+            self.remote.check_claim(&source, &forks),
+            self.find_mismatch(&source, &forks)
         );
         self.progress.lock().checks.archive = Some(match (&check, &mismatch) {
             (Err(error), _) => Err(format_error(error)),
@@ -131,9 +152,28 @@ impl Standby {
     }
 
     /// While the journal works, no feed would show that the archive is the wrong one.
-    async fn find_mismatch(&self, source: &str) -> Option<Mismatch> {
-        let (history, heartbeat) = self.remote.current_history().await.ok()?;
-        let (id, forks) = (&history.cluster_id, self.status().await.ok()?.forks);
+    async fn find_mismatch(&self, source: &str, forks: &[Fork]) -> Option<Mismatch> {
+        let current = self.remote.current_history().await.and_then(|current| {
+            let site = &self.config.site.name;
+            ensure!(
+                current.1.site != *site,
+                "the archive is that of site {site}, which is this one"
+            );
+            Ok(current)
+        });
+        let (history, heartbeat) = match current {
+            Ok(current) => current,
+            Err(error) => {
+                return Some(Mismatch {
+                    problem: format!(
+                        "a claim may not fence the primary: {}. Start its archiver, or correct --cairn-remote-archive",
+                        format_error(&error)
+                    ),
+                    has_running_cluster: false,
+                });
+            }
+        };
+        let id = &history.cluster_id;
         if id != source && !forks.iter().any(|fork| fork.source == *id) {
             return Some(Mismatch {
                 problem: format!(
@@ -184,6 +224,10 @@ impl Standby {
         if let Some((_, status)) = primary.first() {
             ensure!(status.has_leader, "the primary has no leader");
             ensure!(
+                status.site != self.config.site.name,
+                "the primary has the same --cairn-site: give this site another name"
+            );
+            ensure!(
                 status.obstacle.is_empty(),
                 "member {} of the primary: {}",
                 status.member,
@@ -200,12 +244,17 @@ impl Standby {
         }
         self.adopt_initial_cluster().await?;
         let members = self.members();
+        let advice = "give all members the same --initial-cluster";
+        // A learner of a former primary is not among them.
+        ensure!(
+            members.iter().any(|member| member.name == self.config.name),
+            "it is not among the members that a promotion would have: stop it, or {advice}"
+        );
         for (member, report) in members.iter().zip(self.check_not_promoted(&members).await?) {
             if report.is_none() && self.is_earlier_release(member).await {
                 continue;
             }
             let name = &member.name;
-            let advice = "give all members the same --initial-cluster";
             let report = report.with_context(|| {
                 format!(
                     "member {name} does not answer at its peer URL. If it was replaced, {advice}"

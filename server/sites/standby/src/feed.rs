@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context, anyhow, ensure};
 use client::{JournalStream, Member, describe_status};
-use datadir::role::Record;
+use datadir::role::{Record, find_kept_data};
 use process::format_error;
 use proto::{
     cairnpb::{FollowResponse, Fork, History, Moment, Position, SiteRole, SiteStatus},
@@ -136,6 +136,15 @@ impl Standby {
             problems.push("this member knows no primary: start it with --cairn-remote".to_owned());
         }
         if !problems.is_empty() {
+            if self.applied() == 0
+                && let Some(kept) = find_kept_data(&self.config)
+            {
+                problems.push(format!(
+                    "if the primary is gone, stop this member, put {} in place of {}, and start it",
+                    kept.display(),
+                    self.paths.folder.display()
+                ));
+            }
             return Err(anyhow!(problems.join("; ")).into());
         }
         self.report(None);
@@ -210,7 +219,8 @@ impl Standby {
         let (own, digest) = described.map_err(Interruption::Fatal)?;
         let members = self.following().members;
         let successor = find_successor(&own, forks).map(|fork| (fork, relate(&own, digest, fork)));
-        let keep_data = false;
+        // The new primary may die before this member has its next copy.
+        let keep_data = own.index > 0;
         let record = match successor {
             _ if own.index == 0 => Record::Clearing { keep_data, members },
             Some((fork, Relation::Equal)) => Record::Demoting(fork.clone(), members),

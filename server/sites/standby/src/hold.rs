@@ -175,7 +175,12 @@ impl Standby {
 
     async fn serve(self: Arc<Self>, request: Request) -> anyhow::Result<Vec<u8>> {
         match request {
-            Request::Reserve(attempt, members) => self.reserve(attempt, &members)?,
+            Request::Reserve(attempt, members) => {
+                if !self.is_held() {
+                    self.check_restart().await?;
+                }
+                self.reserve(attempt, &members)?;
+            }
             Request::Drain(attempt, goal) => self.begin_drain(attempt, goal)?,
             Request::Release(attempt) => {
                 self.release(attempt).await?;

@@ -618,7 +618,10 @@ impl Attempt<'_> {
             return Ok(());
         }
         let standby = self.standby;
-        let write = async { within_timeout(standby.remote.archive().await?.claim(fork)).await };
+        let write = async {
+            let ancestors = standby.status().await?.forks;
+            within_timeout(standby.remote.archive().await?.claim(fork, &ancestors)).await
+        };
         let (claim, polled) = join(write, self.poll()).await;
         let claim = claim.map_err(|error| {
             anyhow!("the succession could not be claimed in the primary's archive: {}. Try again. {WITHOUT_CLAIM_HINT}", format_error(&error))

@@ -125,12 +125,16 @@ impl Remote {
         Ok(archive.with_keys(keys))
     }
 
-    /// Checks that the succession of a cluster could be claimed.
-    pub(crate) async fn check_claim(&self, cluster_id: &str) -> anyhow::Result<ClaimCheck> {
+    /// Checks that the succession of a cluster with these ancestors could be claimed.
+    pub(crate) async fn check_claim(
+        &self,
+        cluster_id: &str,
+        ancestors: &[Fork],
+    ) -> anyhow::Result<ClaimCheck> {
         let unreadable = "the primary's archive cannot be read";
         let archive = self.archive().await.context(unreadable)?;
         Ok(ClaimCheck {
-            earlier: within_timeout(archive.successor(cluster_id))
+            earlier: within_timeout(archive.successor(cluster_id, ancestors))
                 .await
                 .context(unreadable)?,
             is_exclusive: within_timeout(archive.try_claim())
@@ -244,17 +248,22 @@ impl Remote {
         Ok(())
     }
 
-    /// Checks that the superseded `site` may replace its successor.
+    /// Checks that a superseded or fenced member may replace its successor.
     ///
     /// # Errors
     /// The successor serves, or the claim would fail.
     pub async fn check_return(
         &self,
-        site: &str,
+        own: &SiteStatus,
         successor: &Fork,
         without_claim: bool,
     ) -> anyhow::Result<()> {
         let answers = self.ask().await;
+        ensure!(
+            own.successor.is_some() || answers.statuses.is_empty(),
+            "the other site answers, and this cluster is only fenced for it. Promote that site, or run 'cairn standby \
+             cancel' here"
+        );
         ensure!(
             !answers
                 .statuses
@@ -265,12 +274,12 @@ impl Remote {
         );
         check_no_later_copy(&answers, &successor.cluster_id)?;
         if self.has_archive() && !without_claim {
-            let check = self.check_claim(&successor.cluster_id).await;
+            let check = self.check_claim(&successor.cluster_id, &own.forks).await;
             let check =
                 check.map_err(|error| anyhow!("{}. {WITHOUT_CLAIM_HINT}", format_error(&error)))?;
             if let Some(claim) = check.earlier {
                 ensure!(
-                    claim.site == site,
+                    claim.site == own.site,
                     "site {} has claimed the succession. Make this site follow that one",
                     claim.site
                 );

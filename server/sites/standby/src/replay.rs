@@ -13,7 +13,7 @@ use crate::{Standby, now, run_blocking, times::Times};
 
 /// How often a delayed standby looks for entries that have become due.
 const DUE_INTERVAL: Duration = Duration::from_millis(100);
-/// The file with the times of the entries that wait. Without it, each restart would begin their delay again.
+/// The file with the times of the entries. Without it, each restart would begin their delay again, and forget the lag.
 const TIMES_FILE: &str = "cairn-standby-times.json";
 /// How often the contact is judged, and after how many of these turns the times are saved.
 const TICK: Duration = Duration::from_millis(250);
@@ -133,10 +133,11 @@ impl Standby {
             });
 
             ticks += 1;
-            if self.delay_millis() > 0 && ticks.is_multiple_of(TICKS_PER_SAVE) {
+            if ticks.is_multiple_of(TICKS_PER_SAVE) {
                 let content = serde_json::to_vec(&self.progress.lock().times)?;
                 let folder = self.paths.folder.clone();
-                run_blocking(move || write_synced(&folder, TIMES_FILE, &content)).await?;
+                // Older times are still true, and a member with a full disk keeps serving.
+                let _ = run_blocking(move || write_synced(&folder, TIMES_FILE, &content)).await;
             }
             sleep(TICK).await;
         }

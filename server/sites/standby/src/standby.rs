@@ -41,6 +41,11 @@ pub trait Host: Send + Sync {
     fn set_min_lease_ttl(&self, seconds: i64);
     /// Shows clients a leader with this ID, or none for 0.
     fn show_leader(&self, id: u64);
+    /// Reads the settings, and the files that they name, as a new process would. It blocks.
+    ///
+    /// # Errors
+    /// That process would not start.
+    fn check_restart(&self) -> anyhow::Result<()>;
     /// Starts the process again.
     fn restart(&self);
 }
@@ -187,6 +192,7 @@ impl Standby {
             result = self.keep_time() => result,
             result = self.keep_checking_members() => result,
             result = self.keep_checking_archive() => result,
+            result = self.keep_checking_restart() => result,
         };
         let Err(error) = result;
         error

@@ -99,6 +99,25 @@ pub fn find_successor<'a>(own: &SiteStatus, forks: &'a [Fork]) -> Option<&'a For
         .find(|fork| fork.source == own.cluster_id && !is_ancestor(fork))
 }
 
+/// The successor that a forced promotion of `own` would replace by abandoning `cluster_id`. A fenced cluster may have been
+/// down since its demotion, and then knows only that the successor began at its own state.
+pub fn find_abandoned(own: &SiteStatus, cluster_id: &str) -> Option<Fork> {
+    if own.role() != SiteRole::Fenced {
+        let successor = own.successor.clone();
+        return successor.filter(|fork| fork.cluster_id == cluster_id);
+    }
+    // These IDs are those of a command for the other site, or of an earlier one.
+    let is_known =
+        cluster_id == own.cluster_id || own.forks.iter().any(|fork| fork.source == cluster_id);
+    let is_id = u64::from_str_radix(cluster_id, 16).is_ok_and(|id| format!("{id:x}") == cluster_id);
+    (is_id && !is_known).then(|| Fork {
+        source: own.cluster_id.clone(),
+        cluster_id: cluster_id.to_owned(),
+        revision: own.revision,
+        ..Fork::default()
+    })
+}
+
 /// Decides between two primaries that no promotion connects, because one was restored or created again. An outdated
 /// backup gives way. Otherwise the history that began at the higher revision stays, so revisions do not go back.
 /// Returns the fork that supersedes `own`, at index 0.

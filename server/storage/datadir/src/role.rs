@@ -1,6 +1,10 @@
 //! The record of a member's role, and of a change of it that is not complete.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+};
 
 use anyhow::Context;
 use config::Config;
@@ -9,9 +13,13 @@ use proto::cairnpb::{FirstMember, Fork, History};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use succession::fork::first_revision;
 
-use crate::{DataPaths, create_private_folder, failure::Damaged, read_small_file, write_synced};
+use crate::{
+    DataPaths, create_private_folder, failure::Damaged, has_data, read_small_file, sync_folder,
+    write_synced,
+};
 
-/// The file with a role in a pair of sites. It is beside the folder `member`, because some changes remove that.
+/// The file with a role in a pair of sites. It is beside the folder `member`, because some changes remove that. Such
+/// a folder that is kept has a copy.
 const SITE_FILE: &str = "cairn-site.json";
 /// The file of a migration. It is in the folder `member`, because a vote must not outlive the copy.
 const MIGRATION_FILE: &str = "cairn-migration.json";
@@ -159,9 +167,55 @@ impl Record {
             let folder = DataPaths::of(config).folder;
             return write_synced(&folder, MIGRATION_FILE, &serde_json::to_vec(migration)?);
         }
+        if let Self::Clearing {
+            keep_data: true, ..
+        }
+        | Self::Joining {
+            keep_data: true, ..
+        } = self
+            && let Some(kept @ (Self::Standby(_) | Self::Superseded(_))) = Self::read(config)?
+        {
+            let folder = DataPaths::of(config).folder;
+            write_synced(&folder, SITE_FILE, &serde_json::to_vec(&kept)?)?;
+        }
         create_private_folder(&config.data_dir)?;
         write_synced(&config.data_dir, SITE_FILE, &serde_json::to_vec(self)?)
     }
+}
+
+/// Makes the record that of the folder `member`. A person may have deleted that, or have put a kept one in its place.
+///
+/// # Errors
+/// The record is damaged, or the disk fails.
+pub fn match_record_to_data(config: &Config) -> anyhow::Result<()> {
+    let folder = DataPaths::of(config).folder;
+    let [path, kept] = [&config.data_dir, &folder].map(|folder| folder.join(SITE_FILE));
+    // A link to a disk that is not mounted is no deleted folder.
+    let is_deleted = !folder.exists() && !folder.is_symlink();
+    let changed = match Record::read(config)? {
+        Some(Record::Clearing { .. } | Record::Joining { .. }) => return Ok(()),
+        _ if kept.exists() => fs::rename(&kept, &path).and_then(|()| sync_folder(&folder)),
+        // The member would otherwise bootstrap an empty primary, whatever its flags and the other site say.
+        Some(Record::Promoted | Record::Joined(_) | Record::Superseded(_))
+            if is_deleted && !has_data(config)? =>
+        {
+            fs::remove_file(&path)
+        }
+        _ => return Ok(()),
+    };
+    changed
+        .and_then(|()| sync_folder(&config.data_dir))
+        .with_context(|| format!("could not change {}", path.display()))
+}
+
+/// The newest folder with earlier data of the member that can take the place of the folder `member` again.
+pub fn find_kept_data(config: &Config) -> Option<PathBuf> {
+    let entries = fs::read_dir(&config.data_dir).ok()?.flatten();
+    let kept = entries.map(|entry| entry.path()).filter_map(|folder| {
+        let record = fs::metadata(folder.join(SITE_FILE)).ok()?;
+        Some((record.modified().ok()?, folder))
+    });
+    kept.max().map(|(_, folder)| folder)
 }
 
 fn read_file<T: DeserializeOwned>(

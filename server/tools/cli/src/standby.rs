@@ -16,7 +16,7 @@ use proto::cairnpb::{
 };
 use serde_json::json;
 use succession::{
-    fork::{first_revision, follows_promoted_cluster},
+    fork::{find_abandoned, first_revision, follows_promoted_cluster},
     text::{describe_lag, find_problem, format_time, role_name},
 };
 use tokio::time::{Instant, sleep};
@@ -134,6 +134,17 @@ async fn promote(
     answers: &SiteStatuses,
     request: Promote,
 ) -> anyhow::Result<()> {
+    let (member, first) = &answers.statuses[0];
+    let is_empty = |(_, status): &(Member, SiteStatus)| {
+        status.role() == SiteRole::Standby && status.index == 0
+    };
+    ensure!(
+        !answers.statuses.iter().all(is_empty),
+        "no member has a copy yet. {}: {}",
+        member.endpoint,
+        find_problem(first).unwrap_or_default()
+    );
+
     let restarted = restart_superseded(members, answers, &request).await?;
     let changed = change(
         members,
@@ -168,18 +179,17 @@ async fn promote(
     Ok(())
 }
 
-/// Makes each superseded member a standby with its own data. Returns the statuses afterwards, if there was one.
+/// Makes each superseded or fenced member a standby with its own data. Returns the statuses afterwards, if there was one.
 async fn restart_superseded(
     members: &Members,
     answers: &SiteStatuses,
     request: &Promote,
 ) -> anyhow::Result<Option<SiteStatuses>> {
-    let is_abandoned = |(_, status): &&(Member, SiteStatus)| {
-        status
-            .successor
-            .as_ref()
-            .is_some_and(|fork| request.way == Some(Way::Abandon(fork.cluster_id.clone())))
+    let Some(Way::Abandon(cluster_id)) = &request.way else {
+        return Ok(None);
     };
+    let is_abandoned =
+        |(_, status): &&(Member, SiteStatus)| find_abandoned(status, cluster_id).is_some();
     let returning: Vec<_> = answers.statuses.iter().filter(is_abandoned).collect();
     // Members that have rejoined have the successor's writes. Their promotion comes first.
     let has_newer_copy = answers
@@ -345,6 +355,22 @@ fn show(answers: &SiteStatuses, as_json: bool) -> anyhow::Result<()> {
     let clusters: BTreeSet<&String> = primaries.map(|(_, status)| &status.cluster_id).collect();
     if clusters.len() > 1 {
         problems.push("more than one cluster accepts writes: stop the old primary".to_owned());
+    }
+    let has_other_source = |(_, status): &&(Member, SiteStatus)| {
+        status.role() == SiteRole::Standby
+            && status.index > 0
+            && !clusters.is_empty()
+            && !clusters.contains(&status.cluster_id)
+    };
+    // A member's own problem has the better advice.
+    if problems.is_empty()
+        && let Some((member, status)) = answers.statuses.iter().find(has_other_source)
+    {
+        problems.push(format!(
+            "{}: it follows cluster {}, which is not the primary above. Correct its --cairn-remote and \
+             --cairn-remote-archive",
+            member.endpoint, status.cluster_id
+        ));
     }
     if !problems.is_empty() {
         bail!(problems.join("\n"));

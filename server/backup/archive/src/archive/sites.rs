@@ -18,22 +18,55 @@ use crate::{
 /// The folder beside those of the histories. Its objects are named after clusters, because a cluster can change its
 /// history. They hold no keys, and are not encrypted.
 const FOLDER: &str = "sites";
+/// Maximum number of claims that are read for one cluster ID.
+const MAX_CLAIMS: usize = 64;
 
 pub(super) fn site_path(name: &str) -> ObjectPath {
     ObjectPath::from(FORMAT_FOLDER).join(FOLDER).join(name)
 }
 
-fn claim_path(cluster_id: &str) -> ObjectPath {
-    site_path(&format!("{cluster_id}.successor.json"))
+fn claim_path(cluster_id: &str, earlier_claims: usize) -> ObjectPath {
+    site_path(&match earlier_claims {
+        0 => format!("{cluster_id}.successor.json"),
+        _ => format!("{cluster_id}.successor-{}.json", earlier_claims + 1),
+    })
+}
+
+fn find_successor(claims: Vec<Fork>, ancestors: &[Fork]) -> Option<Fork> {
+    let is_new = |claim: &Fork| {
+        ancestors
+            .iter()
+            .all(|ancestor| ancestor.cluster_id != claim.cluster_id)
+    };
+    claims.into_iter().find(is_new)
 }
 
 impl Archive {
-    /// The promotion that has claimed the succession of a cluster, if there is one.
+    /// The promotions that have claimed the succession of a cluster ID, the oldest first. There can be several, because a
+    /// restore can have the ID of its own ancestor.
     ///
     /// # Errors
     /// An error of the store, or a damaged object.
-    pub async fn successor(&self, cluster_id: &str) -> Result<Option<Fork>, Error> {
-        self.get_json(&claim_path(cluster_id)).await
+    pub async fn claims(&self, cluster_id: &str) -> Result<Vec<Fork>, Error> {
+        let mut claims = Vec::new();
+        while claims.len() < MAX_CLAIMS
+            && let Some(claim) = self.get_json(&claim_path(cluster_id, claims.len())).await?
+        {
+            claims.push(claim);
+        }
+        Ok(claims)
+    }
+
+    /// The promotion that has claimed the succession of a cluster, if there is one. `ancestors` have led to that cluster.
+    ///
+    /// # Errors
+    /// An error of the store, or a damaged object.
+    pub async fn successor(
+        &self,
+        cluster_id: &str,
+        ancestors: &[Fork],
+    ) -> Result<Option<Fork>, Error> {
+        Ok(find_successor(self.claims(cluster_id).await?, ancestors))
     }
 
     /// Tries the write of a claim on another object. Returns whether the store would refuse a second claim.
@@ -55,24 +88,23 @@ impl Archive {
         Ok(!self.create(&path, content).await?)
     }
 
-    /// Claims the succession of `fork.source`, unless it is claimed. Returns the first claim.
+    /// Claims the succession of `fork.source`, unless it is claimed. Returns the first claim that is none of its `ancestors`.
     ///
     /// # Errors
     /// An error of the store. The claim may exist anyway.
-    pub async fn claim(&self, fork: &Fork) -> Result<Fork, Error> {
+    pub async fn claim(&self, fork: &Fork, ancestors: &[Fork]) -> Result<Fork, Error> {
         // A store that ignores the condition would replace an earlier claim, so look first.
-        if let Some(winner) = self.successor(&fork.source).await? {
+        let claims = self.claims(&fork.source).await?;
+        let path = claim_path(&fork.source, claims.len());
+        if let Some(winner) = find_successor(claims, ancestors) {
             return Ok(winner);
         }
-        let path = claim_path(&fork.source);
         let content = serde_json::to_vec_pretty(fork).map_err(io::Error::other)?;
         self.create(&path, content.into()).await?;
-        self.successor(&fork.source)
-            .await?
-            .ok_or_else(|| Error::Damaged {
-                path: path.to_string(),
-                problem: "it was written, and does not exist".to_owned(),
-            })
+        self.get_json(&path).await?.ok_or_else(|| Error::Damaged {
+            path: path.to_string(),
+            problem: "it was written, and does not exist".to_owned(),
+        })
     }
 
     /// Writes an object unless it exists, as far as the store can tell. Returns whether it was written.

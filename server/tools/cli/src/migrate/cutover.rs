@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow, bail, ensure};
 use config::Cutover;
 use cutover::{
-    Attempt, Clusters, Contents, Handover, MAX_LAG, Outcome, Plan, Request, Status, decide, plan,
+    Activity, Attempt, Clusters, Contents, Handover, MAX_LAG, Outcome, Plan, Request, Status,
+    decide, plan,
 };
 use follower::{Alarm, STOPPED_AFTER, Source, alarms_of, survey::Survey};
 use process::{format_error, signals::ShutdownSignals};
@@ -92,6 +93,11 @@ pub(super) async fn run(settings: &Cutover) -> anyhow::Result<()> {
     // Until here, a signal could end the process. From here on there may be a fence to lift.
     let mut signals = ShutdownSignals::listen()?;
     if decide(attempt, &answers.peers()) == Some(Outcome::Committed) {
+        for status in answers.statuses() {
+            if let (Activity::Promoted, Some(problem)) = (status.activity, &status.problem) {
+                bail!("{}: {problem}", status.name);
+            }
+        }
         coordinator.check_source_stays_stopped().await?;
     } else {
         let descendants = Descendants::adopt().context("could not prepare for --stop-command")?;
@@ -387,15 +393,19 @@ impl Coordinator<'_> {
     /// Clients could still read from a source that runs, and renew leases there. Cairn may have its ports by now.
     async fn check_source_stays_stopped(&self) -> anyhow::Result<()> {
         for member in &self.source.members {
-            let header = self
-                .source
-                .client
-                .status(member)
-                .await
-                .ok()
-                .and_then(|status| status.header);
+            let Ok(status) = self.source.client.status(member).await else {
+                continue;
+            };
+            let is_old = status.header.unwrap_or_default().cluster_id == self.clusters.source.0;
             ensure!(
-                header.is_none_or(|header| header.cluster_id != self.clusters.source.0),
+                !is_old || has_fence_for(&alarms_of(&status), self.clusters),
+                "the cut-over is committed, but the old member at {} runs without its fence. If it has taken writes \
+                 since, Cairn lacks them: to migrate again, delete the data of Cairn's members. Otherwise stop it, and \
+                 keep it from starting",
+                member.endpoint
+            );
+            ensure!(
+                !is_old,
                 "the cut-over is committed, but the old member at {} runs. Stop it, and keep it from starting",
                 member.endpoint
             );
