@@ -238,7 +238,7 @@ impl Node {
         let shared = Arc::clone(&applier.lock().shared);
 
         let files = (Arc::clone(&log.wal), log.folder.clone());
-        let host = Arc::new(site::host::Host(Arc::clone(&shared)));
+        let host = Arc::new(site::host::Host::new(Arc::clone(&shared)));
         let standby = Arc::new(Standby::new(
             config,
             log,

@@ -277,9 +277,7 @@ pub(crate) async fn change(shared: Arc<Shared>, change: Change) -> anyhow::Resul
         (_, Some(_)) => bail!("this is a standby: give the endpoints of the primary"),
         (Change::Promote(request), None) => {
             let own = status(&shared).await?;
-            if let Some(Way::Abandon(cluster_id)) = &request.way
-                && let Some(successor) = find_abandoned(&own, cluster_id)
-            {
+            if let Some(successor) = find_abandoned(&own, &request) {
                 prepare_return(&shared, &own, &successor, request.without_claim).await?;
             } else {
                 changed.fork = Some(find_promotion(own, request.way)?);
@@ -492,7 +490,8 @@ async fn check_successor_is_standby(shared: &Shared, fence: Fence) -> anyhow::Re
     match obstacle.or(answers.errors.first().cloned()).or(unasked) {
         Some(reason) => Err(anyhow!(
             "the successor may be the primary by now: {reason}. If you know that it was not promoted, and will not be with this token, add --force. \
-             If it was promoted and is gone, run 'cairn standby promote --abandon' here, with its cluster ID"
+             If it was promoted and is gone, run 'cairn standby promote --abandon {} --without-claim' here",
+            cluster_id(shared)
         )),
         None => Ok(()),
     }

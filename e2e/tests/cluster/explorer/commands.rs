@@ -405,7 +405,7 @@ impl World {
             .iter()
             .max_by_key(|status| status["index"].as_u64())?;
         let id = match status["role"].as_str()? {
-            "standby" => &status["clusterId"],
+            "standby" | "fenced" => &status["clusterId"],
             "superseded" => &status["successor"]["clusterId"],
             // The command is taken from the shell's history.
             _ => &status["forks"].as_array()?.last()?["source"],

@@ -68,7 +68,7 @@ impl World {
             "a watch skips or repeats a revision",
             history.watch_gap,
         )?;
-        check_revisions(&history.writes)
+        check_revisions(&history.writes, &self.untraceable)
     }
 
     /// Waits for a write that is sent from now on.
@@ -211,7 +211,8 @@ impl World {
 }
 
 /// Law 2. Among the descendants of one bootstrap, each revision is one write, and a new cluster begins above all earlier ones.
-fn check_revisions(writes: &[Write]) -> Verdict {
+/// No member can know how far a restore has raised the revisions of `untraceable`, as the manual says.
+fn check_revisions(writes: &[Write], untraceable: &BTreeSet<u64>) -> Verdict {
     let mut by_revision = BTreeMap::new();
     let mut clusters = BTreeSet::new();
     for write in writes {
@@ -221,7 +222,9 @@ fn check_revisions(writes: &[Write]) -> Verdict {
             let mut earlier = writes.iter().filter(|other| {
                 other.origin == write.origin && other.acknowledged_at < write.sent_at
             });
-            let higher = earlier.find(|other| other.revision > write.revision);
+            let higher = earlier.find(|other| {
+                other.revision > write.revision && !untraceable.contains(&other.number)
+            });
             require(
                 higher.is_none(),
                 2,

@@ -72,6 +72,8 @@ pub struct World {
     pub sites: BTreeMap<Place, Site>,
     pub is_partitioned: bool,
     pub link: Link,
+    /// The numbers of writes to a restore whose disks were erased while there was no other site.
+    pub untraceable: BTreeSet<u64>,
     settings: Vec<Setting>,
     folder: PathBuf,
     launches: usize,
@@ -98,6 +100,7 @@ impl World {
                 .map(|place| (place, Site::default()))
                 .into(),
             is_partitioned: false,
+            untraceable: BTreeSet::new(),
             link: Link::to(&[], Duration::ZERO),
             settings: settings.to_vec(),
             folder: folder.to_owned(),
@@ -449,6 +452,15 @@ impl World {
 
     pub fn erase(&mut self, place: Place, part: Part) {
         self.kill(place, part);
+        if part == All && self.sites[&place].is_restored && self.sites[&place.other()].is_lost {
+            let writes = self.clients.writes_since(Timestamp::MIN);
+            let last = writes.last().filter(|write| write.place == place);
+            let of_restore = writes
+                .iter()
+                .filter(|write| last.is_some_and(|last| last.cluster_id == write.cluster_id));
+            self.untraceable
+                .extend(of_restore.map(|write| write.number));
+        }
         for index in self.select(place, part) {
             let data = self.folder.join(&self.members[index].name);
             if data.exists() {

@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use anyhow::bail;
-use config::Command;
+use anyhow::{bail, ensure};
+use config::{Command, Config};
 use consensus::{Role, SoftState};
 use proto::raftpb::{Entry, SnapshotMetadata};
 use state::Published;
@@ -13,13 +13,25 @@ use tracing::Dispatch;
 use crate::{
     apply::ApplyInput,
     auth::Authenticator,
+    interceptor,
     run::parse_command_line,
     security::MemberTls,
     shared::{Shared, Snapshot, StopReason},
 };
 
 /// The node of a standby. Sending to the apply thread fails only when the node stops, and nothing returns then.
-pub(crate) struct Host(pub Arc<Shared>);
+pub(crate) struct Host {
+    shared: Arc<Shared>,
+    /// The settings at the start, before any was derived.
+    settings: Option<Box<Config>>,
+}
+
+fn read_settings() -> anyhow::Result<Box<Config>> {
+    match parse_command_line()? {
+        Command::Run(config) => Ok(config),
+        _ => bail!("its command line starts no member"),
+    }
+}
 
 /// Returns when the apply thread has done all earlier work, and the engine is durable.
 pub(super) async fn flush(shared: &Shared) {
@@ -31,17 +43,25 @@ pub(super) async fn flush(shared: &Shared) {
 }
 
 impl Host {
+    pub fn new(shared: Arc<Shared>) -> Self {
+        let settings = read_settings().ok();
+        Self { shared, settings }
+    }
+
     async fn send_and_wait(&self, input: ApplyInput, index: u64) {
-        self.0.raft.committed.fetch_max(index, Ordering::AcqRel);
-        let _ = self.0.to_apply.send(input);
-        self.0.wait_applied(index).await;
+        self.shared
+            .raft
+            .committed
+            .fetch_max(index, Ordering::AcqRel);
+        let _ = self.shared.to_apply.send(input);
+        self.shared.wait_applied(index).await;
     }
 }
 
 #[tonic::async_trait]
 impl standby::Host for Host {
     fn state(&self) -> Arc<Published<Snapshot>> {
-        self.0.published.load_full()
+        self.shared.published.load_full()
     }
 
     async fn apply(&self, entries: Vec<Entry>) {
@@ -59,20 +79,20 @@ impl standby::Host for Host {
     }
 
     async fn flush(&self) {
-        flush(&self.0).await;
+        flush(&self.shared).await;
     }
 
     fn set_min_lease_ttl(&self, seconds: i64) {
-        self.0.lock_lessor().set_min_ttl(seconds);
+        self.shared.lock_lessor().set_min_ttl(seconds);
     }
 
     fn show_leader(&self, leader: u64) {
         let applied = self.state().applied;
-        self.0
+        self.shared
             .raft
             .committed
             .fetch_max(applied.index, Ordering::AcqRel);
-        self.0.store_soft_state(SoftState {
+        self.shared.store_soft_state(SoftState {
             leader,
             role: Role::Follower,
             term: applied.term,
@@ -80,18 +100,25 @@ impl standby::Host for Host {
     }
 
     fn check_restart(&self) -> anyhow::Result<()> {
-        let Command::Run(config) = parse_command_line()? else {
-            bail!("its command line starts no member");
-        };
+        let mut config = read_settings()?;
+        // Only a start can try a port, a log or a data directory.
+        ensure!(
+            self.settings.as_ref() == Some(&config),
+            "its config file has changed. Restart it now"
+        );
+
+        // The audit stream is open already.
+        config.audit = None;
         // These would log the lines of a start each time.
         tracing::dispatcher::with_default(&Dispatch::none(), || {
             standby::Remote::new(&config.site)?;
             MemberTls::load(&config, tls::ExpectedName::Host)?;
-            Authenticator::from_config(&config, Arc::default()).map(drop)
+            Authenticator::from_config(&config, Arc::default())?;
+            interceptor::open(&config).map(drop)
         })
     }
 
     fn restart(&self) {
-        self.0.stop_node(StopReason::NewRole);
+        self.shared.stop_node(StopReason::NewRole);
     }
 }

@@ -109,7 +109,7 @@ impl Standby {
     pub(crate) async fn check_restart(&self) -> anyhow::Result<()> {
         let host = Arc::clone(&self.host);
         let checked = run_blocking(move || host.check_restart()).await;
-        let checked = checked.context("a promotion restarts it, and it would not start again");
+        let checked = checked.context("a promotion restarts it, and it may not start again");
         self.progress.lock().checks.restart_failure = checked.as_ref().err().map(format_error);
         checked
     }

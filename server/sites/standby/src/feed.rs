@@ -21,7 +21,9 @@ use tokio::time::{sleep, timeout};
 use tonic::Code;
 use tracing::info;
 
-use crate::{Standby, archive_feed::Polls, describe_with_digest, standby::Interruption};
+use crate::{
+    Standby, archive_feed::Polls, check::ask_members, describe_with_digest, standby::Interruption,
+};
 
 /// The names of the feeds.
 pub(crate) const JOURNAL: &str = "journal";
@@ -136,20 +138,27 @@ impl Standby {
             problems.push("this member knows no primary: start it with --cairn-remote".to_owned());
         }
         if !problems.is_empty() {
-            if self.applied() == 0
-                && let Some(kept) = find_kept_data(&self.config)
-            {
-                problems.push(format!(
-                    "if the primary is gone, stop this member, put {} in place of {}, and start it",
-                    kept.display(),
-                    self.paths.folder.display()
-                ));
-            }
+            problems.extend(self.name_kept_data().await);
             return Err(anyhow!(problems.join("; ")).into());
         }
         self.report(None);
         sleep(RETRY_DELAY).await;
         Ok(())
+    }
+
+    /// The way back of a site that has set its data aside for a copy that does not come.
+    async fn name_kept_data(&self) -> Option<String> {
+        let kept = (self.applied() == 0).then(|| find_kept_data(&self.config))??;
+        let reports = ask_members(&self.peers, &self.config.site.name, &self.members()).await;
+        let mut statuses = reports.iter().flatten().map(|report| &report.status);
+        statuses.all(|status| status.index == 0).then(|| {
+            format!(
+                "if the primary is gone, and no member of this site has a copy, stop this member, swap the folders {} and \
+                 {}, and start it",
+                kept.display(),
+                self.paths.folder.display()
+            )
+        })
     }
 
     /// The members of the followed cluster that answer. Without `--cairn-remote` there are none.

@@ -261,8 +261,7 @@ impl Remote {
         let answers = self.ask().await;
         ensure!(
             own.successor.is_some() || answers.statuses.is_empty(),
-            "the other site answers, and this cluster is only fenced for it. Promote that site, or run 'cairn standby \
-             cancel' here"
+            "the other site answers. If it is a standby, run this command there"
         );
         ensure!(
             !answers

@@ -44,7 +44,7 @@ pub trait Host: Send + Sync {
     /// Reads the settings, and the files that they name, as a new process would. It blocks.
     ///
     /// # Errors
-    /// That process would not start.
+    /// That process may not start.
     fn check_restart(&self) -> anyhow::Result<()>;
     /// Starts the process again.
     fn restart(&self);

@@ -2,7 +2,7 @@
 
 use prost::Message;
 use proto::{
-    cairnpb::{Fork, History, SiteRole, SiteStatus},
+    cairnpb::{Fork, History, Promote, SiteRole, SiteStatus, promote::Way},
     etcdserverpb::{AlarmRequest, InternalRaftRequest, RequestHeader},
     raftpb::{Entry, EntryType},
 };
@@ -99,23 +99,21 @@ pub fn find_successor<'a>(own: &SiteStatus, forks: &'a [Fork]) -> Option<&'a For
         .find(|fork| fork.source == own.cluster_id && !is_ancestor(fork))
 }
 
-/// The successor that a forced promotion of `own` would replace by abandoning `cluster_id`. A fenced cluster may have been
-/// down since its demotion, and then knows only that the successor began at its own state.
-pub fn find_abandoned(own: &SiteStatus, cluster_id: &str) -> Option<Fork> {
-    if own.role() != SiteRole::Fenced {
-        let successor = own.successor.clone();
-        return successor.filter(|fork| fork.cluster_id == cluster_id);
-    }
-    // These IDs are those of a command for the other site, or of an earlier one.
-    let is_known =
-        cluster_id == own.cluster_id || own.forks.iter().any(|fork| fork.source == cluster_id);
-    let is_id = u64::from_str_radix(cluster_id, 16).is_ok_and(|id| format!("{id:x}") == cluster_id);
-    (is_id && !is_known).then(|| Fork {
-        source: own.cluster_id.clone(),
-        cluster_id: cluster_id.to_owned(),
-        revision: own.revision,
-        ..Fork::default()
-    })
+/// The successor that `own` would replace by this promotion, if that is the return of a former primary.
+///
+/// A fenced cluster may have been down since its demotion, and then has no successor that it could check. So it abandons
+/// whatever has followed from its own ID, which may have been promoted by force.
+pub fn find_abandoned(own: &SiteStatus, request: &Promote) -> Option<Fork> {
+    let successor = match own.role() {
+        SiteRole::Fenced if request.without_claim => Fork {
+            cluster_id: own.cluster_id.clone(),
+            revision: own.revision,
+            is_forced: true,
+            ..Fork::default()
+        },
+        _ => own.successor.clone()?,
+    };
+    (request.way == Some(Way::Abandon(successor.cluster_id.clone()))).then_some(successor)
 }
 
 /// Decides between two primaries that no promotion connects, because one was restored or created again. An outdated

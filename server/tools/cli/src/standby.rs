@@ -185,16 +185,18 @@ async fn restart_superseded(
     answers: &SiteStatuses,
     request: &Promote,
 ) -> anyhow::Result<Option<SiteStatuses>> {
-    let Some(Way::Abandon(cluster_id)) = &request.way else {
-        return Ok(None);
-    };
     let is_abandoned =
-        |(_, status): &&(Member, SiteStatus)| find_abandoned(status, cluster_id).is_some();
+        |(_, status): &&(Member, SiteStatus)| find_abandoned(status, request).is_some();
     let returning: Vec<_> = answers.statuses.iter().filter(is_abandoned).collect();
     // Members that have rejoined have the successor's writes. Their promotion comes first.
     let has_newer_copy = answers
         .statuses
         .iter()
+        .filter(|(_, status)| {
+            returning
+                .iter()
+                .all(|(_, own)| own.cluster_id != status.cluster_id)
+        })
         .any(|(_, status)| follows_promoted_cluster(status));
     if returning.is_empty() || has_newer_copy {
         return Ok(None);

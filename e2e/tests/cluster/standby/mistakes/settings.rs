@@ -78,11 +78,38 @@ fn file_that_a_restart_needs_is_missed_before_the_fence() {
     let (east, west) = start_pair_with_password(folder.path(), "secret");
     let [file, moved] = ["password", "moved"].map(|name| folder.path().join(name));
     fs::rename(&file, &moved).unwrap();
-    assert_fails(&west.run("standby switchover"), "would not start again");
-    wait_for_problem(&west, "would not start again");
+    assert_fails(&west.run("standby switchover"), "may not start again");
+    wait_for_problem(&west, "may not start again");
     assert!(!east.servers[0].log().contains("fenced for a successor"));
 
     fs::rename(&moved, &file).unwrap();
+    wait_until_green(&west);
+    west.run_ok("standby switchover");
+}
+
+#[test]
+fn config_file_that_was_edited_stops_a_switchover() {
+    let folder = tempfile::tempdir().unwrap();
+    let [mut east, west] = ["east", "west"].map(|name| Site::new(folder.path(), name, 1));
+    east.start_primary(&[west.remote_flag()]);
+    let [file, data, log] = ["west.yaml", "west0", "west.log"].map(|name| folder.path().join(name));
+    let settings = format!(
+        "data-dir: {}\nlisten-client-urls: {url}\nadvertise-client-urls: {url}\nlisten-peer-urls: {peer_url}\n\
+         initial-advertise-peer-urls: {peer_url}\ninitial-cluster: default={peer_url}\n\
+         cairn-site: west\ncairn-standby: true\ncairn-remote: {}\n",
+        data.display(),
+        east.endpoints(),
+        url = west.endpoints(),
+        peer_url = format_args!("http://127.0.0.1:{}", e2e::free_port()),
+    );
+    fs::write(&file, &settings).unwrap();
+    let _standby = Process::cairn(&log, &[format!("--config-file={}", file.display())], &[]);
+    wait_until_green(&west);
+
+    fs::write(&file, settings.replace("west0", "another-disk")).unwrap();
+    assert_fails(&west.run("standby switchover"), "config file has changed");
+    wait_for_problem(&west, "config file has changed");
+    fs::write(&file, settings + "# A comment changes nothing.\n").unwrap();
     wait_until_green(&west);
     west.run_ok("standby switchover");
 }

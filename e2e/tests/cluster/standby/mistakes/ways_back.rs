@@ -2,11 +2,11 @@
 
 use super::*;
 
-/// Puts the data that a member has kept in the place of its own, as a failed promotion advises.
+/// Puts the data that a member has kept in the place of its own, as its status advises.
 fn return_to_kept_data(folder: &Path, site: &mut Site, lost_cluster: &str) {
     let data = folder.join(format!("{}0/member", site.name));
     let kept = data.with_extension("superseded");
-    let advice = format!("put {} in place of {}", kept.display(), data.display());
+    let advice = format!("swap the folders {} and {}", kept.display(), data.display());
     wait_for_problem(site, &advice);
     assert_fails(&site.run(&abandon(lost_cluster)), &advice);
     site.servers[0].kill();
@@ -66,31 +66,79 @@ fn standby_that_lags_behind_a_promotion_keeps_its_copy() {
 }
 
 #[test]
+fn kept_data_is_not_advised_beside_a_member_with_a_copy() {
+    let folder = tempfile::tempdir().unwrap();
+    let [mut east, mut west] =
+        [("east", 1), ("west", 2)].map(|(name, size)| Site::new(folder.path(), name, size));
+    east.start_primary(&[west.remote_flag()]);
+    west.launch_standby(&[east.remote_flag()]);
+    west.wait_until_following(&east, "journal");
+    let first = west.client_of(0..1);
+    first.run_ok("standby rejoin");
+    wait_until("the kept data", || {
+        folder.path().join("west0/member.superseded").exists()
+    });
+    west.wait_until_following(&east, "journal");
+
+    drop(east);
+    west.servers[0].kill();
+    fs::remove_dir_all(folder.path().join("west0/member")).unwrap();
+    west.servers[0].relaunch();
+    wait_for_problem(&first, "the member needs a new copy");
+    assert!(!first.run("standby status").errors.contains("swap"));
+    west.servers[1].kill();
+    wait_for_problem(&first, "swap the folders");
+}
+
+/// Demotes east, which then goes down. Returns the command with which it can return, and the token.
+fn demote_and_stop(east: &mut Site, west: &Site) -> (String, String) {
+    east.run_ok("put key value");
+    let token = east
+        .run_ok("standby demote --successor=west")
+        .trim()
+        .to_owned();
+    let way_back = format!("{} --without-claim", abandon(&cluster_id(east)));
+    assert_fails(&east.run(&abandon(&cluster_id(east))), "no standby");
+    assert_fails(&east.run(&way_back), "run this command there");
+    west.wait_for_all(|status| status["token"] == token);
+    east.servers[0].kill();
+    (way_back, token)
+}
+
+#[test]
 fn fenced_site_returns_when_a_successor_that_it_never_saw_is_gone() {
     let folder = tempfile::tempdir().unwrap();
     let (mut east, mut west) = start_pair(folder.path(), 1, &[], |member| member);
-    east.run_ok("put key value");
-    let token = east.run_ok("standby demote --successor=west");
-    assert_fails(&east.run(&abandon("abc")), "the other site answers");
-    west.wait_for_all(|status| status["token"] == token.trim());
-    east.servers[0].kill();
-    west.run_ok(&format!(
-        "standby promote --promotion-token={}",
-        token.trim()
-    ));
+    let (way_back, _) = demote_and_stop(&mut east, &west);
+    west.run_ok(&abandon(&cluster_id(&west)));
     west.run_ok("put key lost");
-    let lost = cluster_id(&west);
     west.servers[0].kill();
 
     east.servers[0].relaunch();
     east.wait_for_all(|status| status["role"] == "fenced");
-    assert_fails(&east.run("standby cancel"), "promote --abandon");
-    assert_fails(&east.run(&abandon(&cluster_id(&east))), "no standby");
-    east.run_ok(&abandon(&lost));
+    assert_fails(&east.run("standby cancel"), &way_back.replace('=', " "));
+    east.run_ok(&way_back);
     assert_eq!(read(&east, "key"), "value");
-    assert!(revision(&east) > BILLION);
+    assert!(revision(&east) > 2 * BILLION);
     west.servers[0].relaunch();
     west.wait_for_all(|status| status["role"] == "superseded");
+}
+
+#[test]
+fn token_is_void_when_its_fenced_site_has_returned() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut east, mut west) = start_pair(folder.path(), 1, &[], |member| member);
+    let (way_back, token) = demote_and_stop(&mut east, &west);
+    west.servers[0].kill();
+    east.servers[0].restart();
+    east.run_ok(&way_back);
+
+    west.servers[0].relaunch();
+    west.wait_until_following(&east, "journal");
+    assert_fails(
+        &west.run(&format!("standby promote --promotion-token={token}")),
+        "the token is of cluster",
+    );
 }
 
 #[test]
