@@ -223,7 +223,10 @@ impl Members {
     }
 
     /// Asks `member` for the member list, and returns the first client URL of each voter.
-    pub(crate) async fn list_voter_urls(
+    ///
+    /// # Errors
+    /// The call fails.
+    pub async fn list_voter_urls(
         &self,
         member: &Member,
         linearizable: bool,

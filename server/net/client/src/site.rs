@@ -24,6 +24,8 @@ pub struct SiteStatuses {
     pub statuses: Vec<(Member, SiteStatus)>,
     /// Why the others have not.
     pub errors: Vec<String>,
+    /// Whether one of those runs, and has refused the credentials.
+    pub is_login_refused: bool,
 }
 
 impl Members {
@@ -57,7 +59,13 @@ impl Members {
         for (member, status) in join_all(self.current().await.into_iter().map(ask)).await {
             match status {
                 Ok(status) => answers.statuses.push((member, status)),
-                Err(error) => answers.errors.push(describe_status(&member, &error)),
+                Err(error) => {
+                    answers.is_login_refused |= matches!(
+                        error.code(),
+                        Code::InvalidArgument | Code::PermissionDenied | Code::Unauthenticated
+                    );
+                    answers.errors.push(describe_status(&member, &error));
+                }
             }
         }
         answers

@@ -298,7 +298,7 @@ impl Standby {
         Ok(())
     }
 
-    /// Fails if one of these members has succeeded the primary already. Returns the reports of those that answer.
+    /// Fails if one of these members has succeeded the primary already, or is one. Returns the reports of those that answer.
     pub(crate) async fn check_not_promoted(
         &self,
         members: &[FirstMember],
@@ -317,6 +317,12 @@ impl Standby {
                     fork.cluster_id
                 );
             }
+            ensure!(
+                status.role() != SiteRole::Primary || !status.has_leader,
+                "member {} of this site serves as a primary. Stop it first. Or delete the data of this member, and add it \
+                 to that cluster",
+                status.member
+            );
         }
         Ok(reports)
     }

@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, anyhow, ensure};
 use archive::{Archive, Heartbeat, HeartbeatObject, History, Key, Keys, Location, Variables};
-use client::{Members, SiteStatuses};
+use client::{Member, Members, SiteStatuses};
 use config::Site;
 use parking_lot::Mutex;
 use process::format_error;
@@ -260,18 +260,32 @@ impl Remote {
     ) -> anyhow::Result<()> {
         let answers = self.ask().await;
         ensure!(
-            own.successor.is_some() || answers.statuses.is_empty(),
-            "the other site answers. If it is a standby, run this command there"
+            !answers.is_login_refused || !answers.statuses.is_empty(),
+            "the other site runs, and may be the primary: {}. Correct the credentials for it, or stop it first",
+            answers.errors.join("; ")
         );
-        ensure!(
-            !answers
-                .statuses
-                .iter()
-                .any(|(_, status)| status.role() == SiteRole::Primary && status.has_leader),
-            "site {} serves, and all its writes would be lost. Run 'cairn standby rejoin' here, or stop that site first",
-            successor.site
-        );
-        check_no_later_copy(&answers, &successor.cluster_id)?;
+        for (_, other) in &answers.statuses {
+            ensure!(
+                other.role() != SiteRole::Primary || !other.has_leader,
+                "site {} serves, and all its writes would be lost. Run 'cairn standby rejoin' here, or stop that site first",
+                other.site
+            );
+        }
+        if own.successor.is_some() {
+            check_no_later_copy(&answers, &successor.cluster_id)?;
+        } else {
+            // A standby that has lost its disks since its promotion looks like one that never had any.
+            let is_idle_standby = |(_, other): &(Member, SiteStatus)| {
+                other.role() == SiteRole::Standby
+                    && !other.is_promoting
+                    && !other.has_unfinished_promotion
+                    && find_successor(own, &other.forks).is_none()
+            };
+            ensure!(
+                answers.statuses.iter().all(is_idle_standby),
+                "the other site is being promoted, or was. Look at its status"
+            );
+        }
         if self.has_archive() && !without_claim {
             let check = self.check_claim(&successor.cluster_id, &own.forks).await;
             let check =

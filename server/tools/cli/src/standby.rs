@@ -201,6 +201,25 @@ async fn restart_superseded(
     if returning.is_empty() || has_newer_copy {
         return Ok(None);
     }
+
+    // A member leaves its cluster for good, and a fenced one could still go on after a cancellation.
+    let fenced = returning
+        .iter()
+        .find(|(_, status)| status.role() == SiteRole::Fenced);
+    if let Some((member, _)) = fenced
+        && request.members.is_empty()
+    {
+        let linearizable = false;
+        let voters = members.list_voter_urls(member, linearizable).await;
+        let voters = voters
+            .map_err(|error| anyhow!(describe_status(member, &error)))?
+            .len();
+        ensure!(
+            answers.statuses.len() > voters / 2,
+            "a promotion needs most of the {voters} members, and nothing was changed. Give all their endpoints. If some \
+             are gone for good, name the others with --members"
+        );
+    }
     for (member, _) in returning {
         let changed = members
             .with_call_timeout(CHANGE_TIMEOUT)

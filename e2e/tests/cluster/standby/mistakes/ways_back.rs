@@ -99,7 +99,6 @@ fn demote_and_stop(east: &mut Site, west: &Site) -> (String, String) {
         .to_owned();
     let way_back = format!("{} --without-claim", abandon(&cluster_id(east)));
     assert_fails(&east.run(&abandon(&cluster_id(east))), "no standby");
-    assert_fails(&east.run(&way_back), "run this command there");
     west.wait_for_all(|status| status["token"] == token);
     east.servers[0].kill();
     (way_back, token)
@@ -122,6 +121,64 @@ fn fenced_site_returns_when_a_successor_that_it_never_saw_is_gone() {
     assert!(revision(&east) > 2 * BILLION);
     west.servers[0].relaunch();
     west.wait_for_all(|status| status["role"] == "superseded");
+}
+
+#[test]
+fn fenced_site_passes_the_revisions_of_a_successor_that_is_a_standby_again() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut east, mut west) = start_pair(folder.path(), 1, &[], |member| member);
+    let (way_back, _) = demote_and_stop(&mut east, &west);
+    west.run_ok(&abandon(&cluster_id(&west)));
+    wipe(folder.path(), &mut west);
+    west.servers[0].relaunch();
+    east.servers[0].relaunch();
+    west.wait_for_all(|status| status["token"] != "");
+
+    east.run_ok(&way_back);
+    assert!(revision(&east) > 2 * BILLION);
+    west.wait_until_following(&east, "journal");
+}
+
+#[test]
+fn successor_that_refuses_the_login_is_not_gone() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut east, mut west) = start_pair_with_password(folder.path(), "old");
+    let (way_back, token) = demote_and_stop(&mut east, &west);
+    west.run_ok(&format!("standby promote --promotion-token={token}"));
+    enable_auth(&mut west, &mut Site::new(folder.path(), "east", 0), "new");
+
+    east.servers[0].restart();
+    assert_fails(&east.run(&way_back), "the other site runs");
+    assert_eq!(east.statuses()[0]["role"], "fenced");
+}
+
+#[test]
+fn part_of_a_fenced_site_does_not_replace_the_rest() {
+    let folder = tempfile::tempdir().unwrap();
+    let (east, west, _link) = start_cut_pair(folder.path());
+    drop(west);
+    east.run_ok("standby demote --successor=west");
+    east.wait_for_all(|status| status["role"] == "fenced");
+    let way_back = format!("{} --without-claim", abandon(&cluster_id(&east)));
+    let first = east.client_of(0..1);
+    assert_fails(&first.run(&way_back), "nothing was changed");
+    assert_eq!(first.statuses()[0]["role"], "fenced");
+
+    // This list lacks a majority too, which shows only after the member has left.
+    let line = first.run_ok("member list");
+    let line = line.lines().find(|line| line.contains("east0")).unwrap();
+    let own = format!("--members=east0={}", line.split(", ").nth(3).unwrap());
+    let gone = format!("{way_back} {own},gone=http://127.0.0.1:1");
+    assert_fails(&first.run(&gone), "a promotion needs 2");
+    let others = east.client_of(1..3);
+    wait_until("a cancellation", || {
+        others.run("standby cancel --force").code == 0
+    });
+    others.wait_until_primary();
+    assert_fails(
+        &first.run(&format!("{way_back} {own}")),
+        "serves as a primary",
+    );
 }
 
 #[test]
