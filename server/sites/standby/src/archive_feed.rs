@@ -43,7 +43,7 @@ pub(crate) struct Cursor {
     heartbeat: HeartbeatObject,
     /// The time in the last heartbeat.
     last_beat: Option<i64>,
-    /// How many new heartbeats in a row have ended before the log.
+    /// How many new heartbeats in a row have ended before a log that did not grow.
     lower_beats: u32,
     /// When a poll last found new entries, or a new heartbeat without any.
     confirmed_at: Instant,
@@ -119,7 +119,7 @@ impl Standby {
             self.update_record(|following| following.has_diverged = false)?;
         }
         if let Some(heartbeat) = &heartbeat {
-            cursor.lower_beats = if heartbeat.index < earlier_end {
+            cursor.lower_beats = if heartbeat.index < end && end == earlier_end {
                 cursor.lower_beats.saturating_add(is_beating.into())
             } else {
                 0
