@@ -16,6 +16,8 @@ pub struct Release(&'static str);
 
 /// Version 0.2.2, the last one without the index of changes.
 pub const BEFORE_INDEX_OF_CHANGES: Release = Release("990c9658002d4060d2d2681a76ddbe80b75a4620");
+/// Version 0.2.3, the last one whose histories have no ID.
+pub const BEFORE_HISTORIES: Release = Release("feefa46b6d06278fe7a35292bff57d9f8962dc15");
 
 /// All releases, the newest first.
 pub fn all_releases() -> Vec<Release> {

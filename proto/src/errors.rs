@@ -3,6 +3,8 @@
 
 /// The error for a login while authentication is disabled.
 pub const AUTH_NOT_ENABLED: &str = "authentication is not enabled";
+/// The error of a standby that has no users yet. Its status needs no login.
+pub const NO_COPY: &str = "this is a standby that has no copy yet";
 /// The error for a request without a user while authentication is enabled.
 pub const USER_EMPTY: &str = "user name is empty";
 /// The error for a token that has expired, or that the member does not know.

@@ -62,7 +62,7 @@ fn find_failure(plan: &Plan) -> Option<Failure> {
         for &step in &plan.steps {
             taken.push(step);
             world.take(step)?;
-            if world.sites[&Etcd].is_restored {
+            if world.sites[&Etcd].restored_at.is_some() {
                 break;
             }
         }

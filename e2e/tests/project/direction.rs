@@ -22,7 +22,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("bolt", Core, ""),
     ("contract", Core, ""),
     ("crds", Core, "units"),
-    ("cutover", Core, ""),
+    ("cutover", Core, "succession"),
     ("failpoint", Core, ""),
     ("proto", Core, ""),
     ("units", Core, ""),

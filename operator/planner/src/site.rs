@@ -29,7 +29,7 @@ impl Step {
             Change::Fence(_) => Self::DEMOTE,
             Change::Unfence(_) => Self::CANCEL,
             Change::Supersede(_) => "FenceMember",
-            Change::Promote(_) => Self::PROMOTE,
+            Change::Promote(_) | Change::Resume(_) => Self::PROMOTE,
             Change::Rejoin(_) => Self::REJOIN,
         }
     }

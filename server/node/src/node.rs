@@ -512,6 +512,7 @@ fn spawn_member_tasks(
     // The tasks of optional features.
     if !config.site.name.is_empty() || shared.site.is_superseded() {
         tasks.spawn(site::watch(Arc::clone(shared)));
+        tasks.spawn(site::neighbours::watch(Arc::clone(shared)));
     }
     if config.site.archive.is_some() {
         tasks.spawn(site::heartbeat::watch(Arc::clone(shared)));

@@ -3,6 +3,7 @@
 
 pub(crate) mod heartbeat;
 pub(crate) mod host;
+pub(crate) mod neighbours;
 
 use std::{
     sync::{
@@ -228,6 +229,7 @@ pub(crate) async fn status(shared: &Shared) -> anyhow::Result<SiteStatus> {
             .or(blind)
             .unwrap_or_default();
         status.rival = rival.unwrap_or_default();
+        status.members = own_members(shared);
     }
     if let Some(fork) = site.successor.get() {
         status.set_role(SiteRole::Superseded);
@@ -274,6 +276,8 @@ pub(crate) async fn change(shared: Arc<Shared>, change: Change) -> anyhow::Resul
             changed = standby.promote(request).await?;
         }
         (Change::Rejoin(request), Some(standby)) => standby.rejoin(request.keep_data).await?,
+        (Change::Resume(abandoned), Some(standby)) => standby.resume(&abandoned).await?,
+        (Change::Resume(_), None) => bail!("it has its data. Look at its status"),
         (_, Some(_)) => bail!("this is a standby: give the endpoints of the primary"),
         (Change::Promote(request), None) => {
             let own = status(&shared).await?;
@@ -447,7 +451,13 @@ async fn fence(shared: &Arc<Shared>, successor: &str) -> anyhow::Result<()> {
 }
 
 async fn unfence(shared: &Arc<Shared>, force: bool) -> anyhow::Result<()> {
+    neighbours::look_for_successor(shared).await?;
     if let Some(fork) = shared.site.successor.get() {
+        ensure!(
+            fork.site != shared.site.config.site.name,
+            "other members of this site have become cluster {}: run 'cairn standby status'",
+            fork.cluster_id
+        );
         bail!(
             "site {} has replaced this cluster. 'cairn standby rejoin' makes it a standby. If that site is gone, run \
              'cairn standby promote --abandon {}'",
@@ -538,6 +548,15 @@ fn own_members(shared: &Shared) -> Vec<FirstMember> {
 /// Acts on the fork that has replaced this cluster. With `may_clear`, a member that only lacks entries gets a new copy.
 async fn give_way(shared: &Arc<Shared>, fork: Fork, may_clear: bool) -> anyhow::Result<()> {
     let site = &shared.site;
+    // The other site can show a promotion of this one too. The new cluster notifies its own members.
+    if fork.site == site.config.site.name {
+        let has_missed = has_missed(&status(shared).await?, &fork);
+        return if has_missed {
+            Ok(())
+        } else {
+            supersede(shared, fork)
+        };
+    }
     let (own, digest) = standby::describe_with_digest(
         &site.config,
         cluster_id(shared),
@@ -571,17 +590,22 @@ async fn give_way(shared: &Arc<Shared>, fork: Fork, may_clear: bool) -> anyhow::
             let keep_data = true;
             restart_as(shared, &Record::Clearing { keep_data, members })
         }
-        _ if site.successor.set(fork.clone()).is_ok() => {
-            warn!(
-                site = fork.site,
-                revision = fork.revision,
-                "another site has replaced this cluster, which now refuses clients"
-            );
-            // The restart closes the watches, which would otherwise wait here for ever.
-            restart_as(shared, &Record::Superseded(fork))
-        }
-        _ => Ok(()),
+        _ => supersede(shared, fork),
     }
+}
+
+/// Stops serving, and keeps the data. Only the first call counts.
+fn supersede(shared: &Shared, fork: Fork) -> anyhow::Result<()> {
+    if shared.site.successor.set(fork.clone()).is_err() {
+        return Ok(());
+    }
+    warn!(
+        site = fork.site,
+        revision = fork.revision,
+        "another site has replaced this cluster, which now refuses clients"
+    );
+    // The restart closes the watches, which would otherwise wait here for ever.
+    restart_as(shared, &Record::Superseded(fork))
 }
 
 /// Gives way to a second primary, and keeps the data. Without the fence, a write during this member's restart could make

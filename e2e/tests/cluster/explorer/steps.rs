@@ -194,7 +194,7 @@ impl World {
                 self.identity_flags(index)
             )));
         }
-        self.site(place).is_restored = true;
+        self.site(place).restored_at = Some(Timestamp::now());
         self.start(place);
     }
 

@@ -52,7 +52,7 @@ pub struct Site {
     archiver: Option<Process>,
     pub is_lost: bool,
     pub has_small_quota: bool,
-    pub is_restored: bool,
+    pub restored_at: Option<Timestamp>,
     /// What `cairn standby demote` has printed there.
     pub token: Option<String>,
     pub fence: Option<Fence>,
@@ -266,8 +266,8 @@ impl World {
             .iter()
             .any(|other| other.is_replaced && other.place == *place);
         // A member refuses these two roles on restored data, and says to remove the flag.
-        let is_standby = (*place == West || is_added) && !site.is_restored;
-        let follows = !is_standby && self.has(Setting::Migration) && !site.is_restored;
+        let is_standby = (*place == West || is_added) && site.restored_at.is_none();
+        let follows = !is_standby && self.has(Setting::Migration) && site.restored_at.is_none();
         let logs_in = self.has(Setting::Passwords);
         let optional = [
             (self.has_journal(), format!("--cairn-remote={remote}")),
@@ -452,12 +452,12 @@ impl World {
 
     pub fn erase(&mut self, place: Place, part: Part) {
         self.kill(place, part);
-        if part == All && self.sites[&place].is_restored && self.sites[&place.other()].is_lost {
-            let writes = self.clients.writes_since(Timestamp::MIN);
-            let last = writes.last().filter(|write| write.place == place);
-            let of_restore = writes
-                .iter()
-                .filter(|write| last.is_some_and(|last| last.cluster_id == write.cluster_id));
+        if let Some(restored_at) = self.sites[&place].restored_at
+            && part == All
+            && self.sites[&place.other()].is_lost
+        {
+            let writes = self.clients.writes_since(restored_at);
+            let of_restore = writes.iter().filter(|write| write.place == place);
             self.untraceable
                 .extend(of_restore.map(|write| write.number));
         }

@@ -235,3 +235,19 @@ fn follower_refuses_unusable_settings_at_its_start() {
         assert_refused(Member::new(Kind::Cairn, "fresh"), &[&follow, flag], text);
     }
 }
+
+#[test]
+fn followers_that_each_list_only_themselves_are_refused() {
+    let source = Source::start(Kind::Etcd35, 1, &[]);
+    let members = ["new0", "new1"].map(|name| Member::new(Kind::Cairn, name));
+    let both = format!("--to={},{}", members[0].peer_url(), members[1].peer_url());
+    let [mut first, second] =
+        members.map(|member| Migration::start(source.folder.path(), &source.servers, vec![member]));
+    for migration in [&first, &second] {
+        migration.wait_for_all(|status| status["revision"] != 0);
+    }
+    first.flags.push(both);
+    let split = "would form a cluster without member";
+    assert_fails(&first.run("status", &[]), split);
+    assert_cutover_refuses(&source, &first, &[], split);
+}

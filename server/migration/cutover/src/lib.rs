@@ -1,7 +1,8 @@
 //! The rules by which followers replace a running etcd, the *source*.
 //!
 //! Owns: each follower's durable [`Vote`], what follows from all votes ([`decide`], [`next_step`], [`plan`]), and the
-//! messages between a coordinator and the followers ([`Request`], [`Status`]). The fence is in the crate `succession`.
+//! messages between a coordinator and the followers ([`Request`], [`Status`]). The fence and the count of votes are in
+//! the crate `succession`.
 //!
 //! Must never know: sockets, clocks, files, or how the data is copied.
 //!
@@ -29,7 +30,8 @@ mod vote;
 
 pub use messages::{Activity, ClusterId, Clusters, OPERATOR_HEADER, PATH, Request, Status};
 pub use steps::{Observation, Plan, SourceState, Step, next_step, plan};
-pub use vote::{Attempt, Contents, Handover, Outcome, Peer, Phase, Refusal, Vote, decide};
+pub use succession::agreement::Outcome;
+pub use vote::{Attempt, Contents, Handover, Peer, Phase, Refusal, Vote, decide};
 
 /// The source is fenced only when the followers reach its revision within this time.
 pub const MAX_LAG: std::time::Duration = std::time::Duration::from_millis(500);

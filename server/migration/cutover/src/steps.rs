@@ -1,5 +1,7 @@
 //! What a follower does by itself, and how a coordinator begins.
 
+use succession::agreement::majority;
+
 use crate::{Attempt, Handover, Outcome, Peer, Phase, Vote, decide};
 
 /// The source, as one follower sees it.
@@ -127,7 +129,7 @@ pub fn plan(members: &[Peer], source_has_quorum: bool) -> Plan {
     let holders = members.iter().filter(|member| {
         matches!(member, Peer::Follower(vote) if vote.attempt == newest && vote.is_holding())
     });
-    if !source_has_quorum && holders.count() > members.len() / 2 {
+    if !source_has_quorum && holders.count() >= majority(members.len()) {
         Plan::Finish(newest)
     } else {
         // Followers refuse the last number the second time.

@@ -1,6 +1,7 @@
 //! A follower's part in an attempt, and the outcome that follows from the parts of all.
 
 use serde::{Deserialize, Serialize};
+use succession::agreement::{self, Ballot, Outcome};
 
 /// The new log begins this far above the source's. A simple token names the index of its login, and a member waits for
 /// that index before it refuses the token. Logins continue behind the fence.
@@ -138,13 +139,12 @@ impl Vote {
         matches!(self.phase, Phase::Holding | Phase::Committed)
     }
 
-    /// The follower's final vote in an attempt, if it has one.
-    fn outcome_for(self, attempt: Attempt) -> Option<Outcome> {
+    fn ballot_in(self, attempt: Attempt) -> Ballot {
         match self.phase {
-            _ if attempt < self.attempt => Some(Outcome::Aborted),
-            Phase::Aborted if attempt == self.attempt => Some(Outcome::Aborted),
-            Phase::Committed if attempt == self.attempt => Some(Outcome::Committed),
-            _ => None,
+            _ if attempt < self.attempt => Ballot::Against,
+            Phase::Aborted if attempt == self.attempt => Ballot::Against,
+            Phase::Committed if attempt == self.attempt => Ballot::For,
+            _ => Ballot::Open,
         }
     }
 }
@@ -160,32 +160,11 @@ pub enum Peer {
     Promoted(Attempt),
 }
 
-/// How an attempt has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// The new cluster serves, and the fence stays forever.
-    Committed,
-    /// The new cluster never serves the state of this attempt, so its fence may be lifted.
-    Aborted,
-}
-
 /// The outcome of an attempt, if the votes of all members of the new cluster decide it.
 pub fn decide(attempt: Attempt, members: &[Peer]) -> Option<Outcome> {
-    if members.contains(&Peer::Promoted(attempt)) {
-        return Some(Outcome::Committed);
-    }
-    let is_decided = |outcome: &Outcome| {
-        let voters = members.iter().filter(|member| match member {
-            Peer::Follower(vote) => vote.outcome_for(attempt) == Some(*outcome),
-            Peer::Unreachable | Peer::Promoted(_) => false,
-        });
-        match outcome {
-            Outcome::Committed => voters.count() > members.len() / 2,
-            // With an even number of members, half of them already rule a commit out.
-            Outcome::Aborted => voters.count() >= members.len().div_ceil(2).max(1),
-        }
-    };
-    [Outcome::Committed, Outcome::Aborted]
-        .into_iter()
-        .find(is_decided)
+    agreement::decide(members.iter().map(|member| match member {
+        Peer::Follower(vote) => vote.ballot_in(attempt),
+        Peer::Promoted(promoted) if *promoted == attempt => Ballot::Serves,
+        Peer::Unreachable | Peer::Promoted(_) => Ballot::Open,
+    }))
 }

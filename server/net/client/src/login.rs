@@ -3,7 +3,7 @@
 use config::{Client, Credentials};
 use parking_lot::Mutex;
 use proto::{
-    errors::{AUTH_NOT_ENABLED, INVALID_TOKEN, needs_login},
+    errors::{AUTH_NOT_ENABLED, INVALID_TOKEN, NO_COPY, needs_login},
     etcdserverpb::{AuthenticateRequest, auth_client::AuthClient},
 };
 use tonic::{
@@ -105,6 +105,10 @@ impl Login {
                 if self.allows_disabled_auth && status.message().contains(AUTH_NOT_ENABLED) =>
             {
                 None
+            }
+            // The other members may still know the cached token.
+            Err(status) if self.allows_disabled_auth && status.message().contains(NO_COPY) => {
+                return Ok(None);
             }
             Err(status) => return Err(status),
         };

@@ -356,6 +356,15 @@ pub fn find_full_quota(size: i64, quota_bytes: i64) -> Option<String> {
     })
 }
 
+/// The promotions that led to the clusters of these members of the site, as far as they answer.
+pub async fn ask_for_forks(peers: &peer::Client, site: &str, members: &[FirstMember]) -> Vec<Fork> {
+    let reports = ask_members(peers, site, members)
+        .await
+        .into_iter()
+        .flatten();
+    reports.flat_map(|report| report.status.forks).collect()
+}
+
 /// The reports of those members of the site that answer.
 pub(crate) async fn ask_members(
     peers: &peer::Client,

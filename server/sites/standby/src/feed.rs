@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context, anyhow, ensure};
 use client::{JournalStream, Member, describe_status};
-use datadir::role::{Record, find_kept_data};
+use datadir::role::Record;
 use process::format_error;
 use proto::{
     cairnpb::{FollowResponse, Fork, History, Moment, Position, SiteRole, SiteStatus},
@@ -148,15 +148,16 @@ impl Standby {
 
     /// The way back of a site that has set its data aside for a copy that does not come.
     async fn name_kept_data(&self) -> Option<String> {
-        let kept = (self.applied() == 0).then(|| find_kept_data(&self.config))??;
+        let kept = self.find_kept_data()?;
         let reports = ask_members(&self.peers, &self.config.site.name, &self.members()).await;
         let mut statuses = reports.iter().flatten().map(|report| &report.status);
         statuses.all(|status| status.index == 0).then(|| {
             format!(
-                "if the primary is gone, and no member of this site has a copy, stop this member, swap the folders {} and \
-                 {}, and start it",
-                kept.display(),
-                self.paths.folder.display()
+                "if the primary is gone, and no member of this site has a copy, 'cairn standby promote --abandon {}' \
+                 serves the older data in {}{}",
+                kept.abandons,
+                self.paths.folder.display(),
+                kept.suffix
             )
         })
     }

@@ -19,7 +19,12 @@ use process::format_error;
 use proto::cairnpb::{
     FirstMember, Fork, Promote, SiteChanged, SiteRole, Unfence, promote::Way, site_change::Change,
 };
-use succession::{Fence, Token, fork::find_successor, history};
+use succession::{
+    Fence, Token,
+    agreement::{self, Ballot, Outcome},
+    fork::find_successor,
+    history,
+};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 use tracing::{info, warn};
@@ -267,7 +272,19 @@ impl Attempt<'_> {
     }
 
     fn majority(&self) -> usize {
-        self.members.len() / 2 + 1
+        agreement::majority(self.members.len())
+    }
+
+    /// The outcome among `members`. Those that take no part in this attempt may go either way.
+    fn decide(
+        &self,
+        members: &[FirstMember],
+        ballot: impl Fn(&Report) -> Ballot,
+    ) -> Option<Outcome> {
+        agreement::decide(members.iter().map(|member| {
+            let reserved = self.reserved.iter().find(|(own, _)| own == member);
+            reserved.map_or(Ballot::Open, |(_, report)| ballot(report))
+        }))
     }
 
     async fn send(&self, member: &FirstMember, request: &Request) -> anyhow::Result<Report> {
@@ -440,16 +457,19 @@ impl Attempt<'_> {
         };
         let mut deadline = Instant::now() + limit;
         loop {
-            let there = self
-                .reserved
-                .iter()
-                .filter(|(_, report)| is_there(report))
-                .count();
-            let has_majority = there >= self.majority();
+            let ballot = |report: &Report| {
+                if is_there(report) {
+                    Ballot::For
+                } else {
+                    Ballot::Open
+                }
+            };
+            let has_majority = self.decide(&self.members, ballot) == Some(Outcome::Committed);
             if has_majority {
                 deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
             }
-            if there == self.reserved.len() || (has_majority && Instant::now() >= deadline) {
+            let are_all_there = self.reserved.iter().all(|(_, report)| is_there(report));
+            if are_all_there || (has_majority && Instant::now() >= deadline) {
                 break;
             }
             if Instant::now() >= deadline {
@@ -598,7 +618,19 @@ impl Attempt<'_> {
             },
             ..self.blank_fork()
         };
-        fork.cluster_id = format!("{:x}", new_cluster(&fork, own_name)?.0.cluster_id);
+        // A restore can have the ID of its ancestor, and end at the same index. Its successor would then pass for the
+        // ancestor's. The new log begins far after the fork, so the next index serves as well.
+        loop {
+            fork.cluster_id = format!("{:x}", new_cluster(&fork, own_name)?.0.cluster_id);
+            if status
+                .forks
+                .iter()
+                .all(|earlier| earlier.cluster_id != fork.cluster_id)
+            {
+                break;
+            }
+            fork.index += 1;
+        }
         let warning =
             "the hashes of all copies have differed from the primary's: check the data".to_owned();
         if status.differs && !self.warnings.contains(&warning) {

@@ -259,18 +259,7 @@ impl Remote {
         without_claim: bool,
     ) -> anyhow::Result<()> {
         let answers = self.ask().await;
-        ensure!(
-            !answers.is_login_refused || !answers.statuses.is_empty(),
-            "the other site runs, and may be the primary: {}. Correct the credentials for it, or stop it first",
-            answers.errors.join("; ")
-        );
-        for (_, other) in &answers.statuses {
-            ensure!(
-                other.role() != SiteRole::Primary || !other.has_leader,
-                "site {} serves, and all its writes would be lost. Run 'cairn standby rejoin' here, or stop that site first",
-                other.site
-            );
-        }
+        check_not_serving(&answers, "Run 'cairn standby rejoin' here")?;
         if own.successor.is_some() {
             check_no_later_copy(&answers, &successor.cluster_id)?;
         } else {
@@ -305,6 +294,23 @@ impl Remote {
 /// Whether a heartbeat of this time was written within the last minute.
 pub fn is_recent(time: i64) -> bool {
     crate::now().saturating_sub(time) < RECENT_MILLIS
+}
+
+/// Fails if the other site has a primary, which older data must not replace. `advice` says what to do instead.
+pub(crate) fn check_not_serving(answers: &SiteStatuses, advice: &str) -> anyhow::Result<()> {
+    ensure!(
+        !answers.is_login_refused || !answers.statuses.is_empty(),
+        "the other site runs, and may be the primary: {}. Correct the credentials for it, or stop it first",
+        answers.errors.join("; ")
+    );
+    for (_, other) in &answers.statuses {
+        ensure!(
+            other.role() != SiteRole::Primary || !other.has_leader,
+            "site {} serves, and all its writes would be lost. {advice}, or stop that site first",
+            other.site
+        );
+    }
+    Ok(())
 }
 
 /// Fails if the other site is a standby with the writes of the cluster `successor`.

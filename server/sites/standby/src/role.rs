@@ -1,13 +1,17 @@
 //! Finds a member's role at its start, and completes a change of it. Each change can be repeated after a crash at any
 //! step, because the record names it until its last step is durable. None reads the keys.
 
-use std::{fs, path::Path, sync::Arc};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use anyhow::{Context, bail, ensure};
 use config::Config;
 use datadir::{
     DataPaths, create_private_folder, folder_of, has_data, ignore_missing,
-    role::{Following, Record},
+    role::{Following, Record, match_record_to_data},
     staged, sync_folder,
 };
 use proto::{
@@ -127,6 +131,7 @@ pub fn prepare(config: &Config) -> anyhow::Result<Role> {
         Some(Record::Demoting(fork, members)) => demote(&paths, &fork, members)?,
         Some(Record::Returning(following)) => leave_cluster(&paths, following)?,
         Some(Record::Clearing { keep_data, members }) => clear(&paths, keep_data, members)?,
+        Some(Record::Resuming(suffix)) => resume(config, &paths, &suffix)?,
         record => {
             let is_new = false;
             return Ok(Role { record, is_new });
@@ -251,7 +256,9 @@ fn demote(paths: &DataPaths, fork: &Fork, members: Vec<FirstMember>) -> anyhow::
 fn leave_cluster(paths: &DataPaths, following: Following) -> anyhow::Result<Record> {
     engine::forget_owner(&paths.engine())?;
     // Without a quorum, the last entries may not have been applied.
-    set_aside(&paths.log)?;
+    set_aside(std::slice::from_ref(&paths.log))?;
+    // A member that has gone back to kept data may have entries of the cluster that it abandons.
+    remove_folder(&log::folder(paths))?;
     remove_folder(&paths.snapshot_folder())?;
     Ok(Record::Standby(following))
 }
@@ -264,27 +271,53 @@ fn clear(paths: &DataPaths, keep_data: bool, members: Vec<FirstMember>) -> anyho
     }))
 }
 
-/// With `keep_data` the folders are only renamed.
-fn remove_data(paths: &DataPaths, keep_data: bool) -> anyhow::Result<()> {
-    // With --wal-dir, the logs are outside of the folder. Otherwise they have gone with it.
-    for folder in [&paths.folder, &paths.log, &log::folder(paths)] {
-        if keep_data {
-            set_aside(folder)?;
+fn resume(config: &Config, paths: &DataPaths, suffix: &str) -> anyhow::Result<Record> {
+    for folder in data_folders(paths) {
+        let kept = log::with_suffix(&folder, suffix);
+        if kept.exists() {
+            remove_folder(&folder)?;
+            rename(&kept, &folder)?;
+            warn!(from = %kept.display(), "went back to the kept data");
         }
-        remove_folder(folder)?;
     }
-    Ok(())
+    match_record_to_data(config)?;
+    Ok(match Record::read(config)? {
+        // A person has just deleted the kept folder.
+        None | Some(Record::Resuming(_)) => Record::new_standby(),
+        Some(record) => record,
+    })
 }
 
-/// Renames a folder, and never to the name of one that was kept before.
-fn set_aside(folder: &Path) -> anyhow::Result<()> {
-    if folder.exists() {
-        let mut kept = log::with_suffix(folder, KEPT_SUFFIX);
-        let mut number = 1;
-        while kept.exists() {
-            number += 1;
-            kept = log::with_suffix(folder, &format!("{KEPT_SUFFIX}-{number}"));
-        }
+/// The logs if `--wal-dir` puts them elsewhere, and then the folder `member`. That has the role, so it moves last.
+fn data_folders(paths: &DataPaths) -> Vec<PathBuf> {
+    let logs = [paths.log.clone(), log::folder(paths)].into_iter();
+    logs.filter(|log| !log.starts_with(&paths.folder))
+        .chain([paths.folder.clone()])
+        .collect()
+}
+
+/// With `keep_data` the folders are only renamed.
+fn remove_data(paths: &DataPaths, keep_data: bool) -> anyhow::Result<()> {
+    let folders = data_folders(paths);
+    if keep_data {
+        set_aside(&folders)?;
+    }
+    folders.iter().try_for_each(|folder| remove_folder(folder))
+}
+
+/// Renames folders with one suffix, and never to the name of one that was kept before.
+fn set_aside(folders: &[PathBuf]) -> anyhow::Result<()> {
+    let folders: Vec<&PathBuf> = folders.iter().filter(|folder| folder.exists()).collect();
+    let (mut suffix, mut number) = (KEPT_SUFFIX.to_owned(), 1);
+    while folders
+        .iter()
+        .any(|folder| log::with_suffix(folder, &suffix).exists())
+    {
+        number += 1;
+        suffix = format!("{KEPT_SUFFIX}-{number}");
+    }
+    for folder in folders {
+        let kept = log::with_suffix(folder, &suffix);
         rename(folder, &kept)?;
         warn!(to = %kept.display(), "kept the old data; delete it when it is not needed any more");
     }

@@ -11,7 +11,7 @@ use archive::KeysHash;
 use config::Config;
 use datadir::{
     DataPaths, create_private_folder, received,
-    role::{Following, Record},
+    role::{Following, KeptData, Record, find_kept_data},
 };
 use engine::RocksEngine;
 use parking_lot::Mutex;
@@ -24,7 +24,9 @@ use tokio::sync::watch;
 use tonic::async_trait;
 use tracing::{info, warn};
 
-use crate::{Log, Remote, State, check::Checks, hold::Hold, times::Times};
+use crate::{
+    Log, Remote, State, check::Checks, hold::Hold, remote::check_not_serving, times::Times,
+};
 
 /// The node that serves a standby's state, and applies entries to it.
 #[async_trait]
@@ -209,6 +211,27 @@ impl Standby {
         ensure!(!self.is_held(), "a promotion is in progress");
         let members = self.following().members;
         self.restart_as(&Record::Clearing { keep_data, members })
+    }
+
+    /// The data that it has set aside, while it has no copy.
+    pub(crate) fn find_kept_data(&self) -> Option<KeptData> {
+        (self.applied() == 0).then(|| find_kept_data(&self.config))?
+    }
+
+    /// Gives up waiting for a copy of the cluster `abandoned`, and restarts with that data in its earlier role.
+    ///
+    /// # Errors
+    /// It has a copy or no such data, a primary serves, or the disk fails.
+    pub async fn resume(&self, abandoned: &str) -> anyhow::Result<()> {
+        check_not_serving(&self.remote.ask().await, "Wait for the copy")?;
+        self.check_restart().await?;
+        ensure!(!self.is_held(), "a promotion is in progress");
+        let kept = self
+            .find_kept_data()
+            .filter(|kept| kept.abandons == abandoned);
+        let kept =
+            kept.context("it has a copy by now, or no data to go back to. Look at its status")?;
+        self.restart_as(&Record::Resuming(kept.suffix))
     }
 
     pub(crate) fn source(&self) -> String {

@@ -90,6 +90,13 @@ impl Standby {
         status.has_unfinished_promotion =
             !status.token.is_empty() && self.following().is_stopped_at(&status.token);
         status.histories = self.histories();
+        if self.config.guard.is_none() {
+            status.members = self.members();
+        }
+        status.kept_for = self
+            .find_kept_data()
+            .map(|kept| kept.abandons)
+            .unwrap_or_default();
         status.obstacle = self.find_obstacle(&status).unwrap_or_default();
         Ok(status)
     }

@@ -116,6 +116,17 @@ pub fn find_abandoned(own: &SiteStatus, request: &Promote) -> Option<Fork> {
     (request.way == Some(Way::Abandon(successor.cluster_id.clone()))).then_some(successor)
 }
 
+/// Whether `own` must go back to the data that it has set aside, before its `site` can abandon this cluster. Any copy
+/// that a standby has loaded since is newer.
+pub fn needs_kept_data<'a>(
+    own: &SiteStatus,
+    site: impl IntoIterator<Item = &'a SiteStatus>,
+    abandoned: &str,
+) -> bool {
+    let has_copy = |status: &SiteStatus| status.role() == SiteRole::Standby && status.index > 0;
+    !own.kept_for.is_empty() && own.kept_for == abandoned && !site.into_iter().any(has_copy)
+}
+
 /// Decides between two primaries that no promotion connects, because one was restored or created again. An outdated
 /// backup gives way. Otherwise the history that began at the higher revision stays, so revisions do not go back.
 /// Returns the fork that supersedes `own`, at index 0.
@@ -200,6 +211,11 @@ pub fn has_missed(own: &SiteStatus, fork: &Fork) -> bool {
     is_outdated
         && fork.site == own.site
         && fork.members.iter().any(|member| member.name == own.member)
+}
+
+/// Whether a promotion was one of this member's own site, and does not have it.
+pub fn has_left_out(fork: &Fork, site: &str, member: &str) -> bool {
+    fork.site == site && fork.members.iter().all(|first| first.name != member)
 }
 
 /// Whether two forks are attempts of the same standby. Sites may have the same name by mistake, but no peer URL.

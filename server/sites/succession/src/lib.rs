@@ -4,8 +4,9 @@
 //! this state computes the same fork from it. So the standby's members form a cluster without a transfer, and the old
 //! primary follows them without a copy.
 //!
-//! Owns: the [`Fence`], also that of a migration, the token of a primary's last state ([`Token`]), where the
-//! log of a fork begins, and what a member does when it learns of a fork. [`history`] tells logs with one cluster ID apart.
+//! Owns: the [`Fence`] and the [`agreement`], also those of a migration, the token of a primary's last state ([`Token`]),
+//! where the log of a fork begins, and what a member does when it learns of a fork. [`history`] tells logs with one
+//! cluster ID apart.
 //!
 //! Must never know: sockets, files, clocks, or how a state is stored.
 //!
@@ -13,6 +14,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod agreement;
 mod fence;
 pub mod fork;
 pub mod history;

@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use proto::cairnpb::{Fork, SiteRole, SiteStatus};
 
-use crate::fork::has_source_of;
+use crate::fork::{has_left_out, has_source_of};
 
 /// A standby is late if it lags this much more than its delay. The archive alone is about ten seconds behind.
 const MAX_LAG_MILLIS: i64 = 60_000;
@@ -40,6 +40,12 @@ pub fn find_problem(status: &SiteStatus) -> Option<String> {
             cluster_id,
             ..
         } = fork;
+        if has_left_out(fork, &status.site, &status.member) {
+            return Some(format!(
+                "other members of this site have become cluster {cluster_id}. Save what you need of this member's data, \
+                 delete it, and add the member to that cluster"
+            ));
+        }
         let state = if has_source_of(status, fork) {
             format!(
                 "at revision {revision}, and this member has revision {}. List the lost writes with \"cairn history \

@@ -12,7 +12,7 @@ use wal::{Metadata, OsVfs, Vfs};
 use crate::database::Engines;
 
 /// The folder below the data directory that holds all of a member's data, as in etcd.
-const MEMBER_FOLDER: &str = "member";
+pub(crate) const MEMBER_FOLDER: &str = "member";
 /// The folder of the WAL.
 pub const LOG: &str = "wal";
 /// The folder of the storage engines.

@@ -1,10 +1,6 @@
 //! The record of a member's role, and of a change of it that is not complete.
 
-use std::{
-    collections::BTreeMap,
-    fs,
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeMap, fs, path::Path};
 
 use anyhow::Context;
 use config::Config;
@@ -14,8 +10,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use succession::fork::first_revision;
 
 use crate::{
-    DataPaths, create_private_folder, failure::Damaged, has_data, read_small_file, sync_folder,
-    write_synced,
+    DataPaths, create_private_folder, failure::Damaged, has_data, paths::MEMBER_FOLDER,
+    read_small_file, sync_folder, write_synced,
 };
 
 /// The file with a role in a pair of sites. It is beside the folder `member`, because some changes remove that. Such
@@ -60,6 +56,8 @@ pub enum Record {
         /// The members of its own site.
         members: Vec<FirstMember>,
     },
+    /// It has no copy, and goes back to the folders whose names end with this, and to their role.
+    Resuming(String),
 }
 
 /// What the follower of an etcd must remember after a crash. It is written before the first data.
@@ -208,14 +206,30 @@ pub fn match_record_to_data(config: &Config) -> anyhow::Result<()> {
         .with_context(|| format!("could not change {}", path.display()))
 }
 
-/// The newest folder with earlier data of the member that can take the place of the folder `member` again.
-pub fn find_kept_data(config: &Config) -> Option<PathBuf> {
+/// Earlier data of a member that can take the place of the folder `member` again.
+pub struct KeptData {
+    /// What the names of its folders end with.
+    pub suffix: String,
+    /// The cluster that a forced promotion of that data abandons.
+    pub abandons: String,
+}
+
+/// The data that the member has set aside last.
+pub fn find_kept_data(config: &Config) -> Option<KeptData> {
     let entries = fs::read_dir(&config.data_dir).ok()?.flatten();
-    let kept = entries.map(|entry| entry.path()).filter_map(|folder| {
-        let record = fs::metadata(folder.join(SITE_FILE)).ok()?;
-        Some((record.modified().ok()?, folder))
+    let kept = entries.filter_map(|entry| {
+        let name = entry.file_name();
+        let suffix = name.to_str()?.strip_prefix(MEMBER_FOLDER)?.to_owned();
+        let record = fs::metadata(entry.path().join(SITE_FILE)).ok()?;
+        (!suffix.is_empty()).then_some((record.modified().ok()?, suffix, entry.path()))
     });
-    kept.max().map(|(_, folder)| folder)
+    let (_, suffix, folder) = kept.max()?;
+    let abandons = match read_file(&folder, SITE_FILE, "").ok()?? {
+        Record::Superseded(successor) => successor.cluster_id,
+        Record::Standby(following) => following.source,
+        _ => return None,
+    };
+    Some(KeptData { suffix, abandons })
 }
 
 fn read_file<T: DeserializeOwned>(

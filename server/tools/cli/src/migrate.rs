@@ -84,7 +84,7 @@ async fn status(settings: &Client, as_json: bool) -> Result<(), CommandError> {
     } else {
         print(&report::describe_followers(&answers));
     }
-    match answers.first_problem() {
+    match followers.split.or_else(|| answers.first_problem()) {
         Some(problem) => Err(CommandError::new(FAILED, problem)),
         None => Ok(()),
     }

@@ -16,7 +16,8 @@ use proto::cairnpb::{
 };
 use serde_json::json;
 use succession::{
-    fork::{find_abandoned, first_revision, follows_promoted_cluster},
+    agreement::{check_one_cluster, majority, roll_of},
+    fork::{find_abandoned, first_revision, follows_promoted_cluster, needs_kept_data},
     text::{describe_lag, find_problem, format_time, role_name},
 };
 use tokio::time::{Instant, sleep};
@@ -134,6 +135,14 @@ async fn promote(
     answers: &SiteStatuses,
     request: Promote,
 ) -> anyhow::Result<()> {
+    if request.members.is_empty()
+        && let Some(split) = find_split(answers)
+    {
+        bail!("nothing was changed: {split}, or name the members with --members");
+    }
+    let resumed = resume_kept_data(members, answers, &request).await?;
+    let answers = resumed.as_ref().unwrap_or(answers);
+
     let (member, first) = &answers.statuses[0];
     let is_empty = |(_, status): &(Member, SiteStatus)| {
         status.role() == SiteRole::Standby && status.index == 0
@@ -179,6 +188,39 @@ async fn promote(
     Ok(())
 }
 
+/// Why the members of a standby would not form one cluster. Each alone can only check those on its own list.
+fn find_split(answers: &SiteStatuses) -> Option<String> {
+    let statuses = answers.statuses.iter().map(|(_, status)| status);
+    let standbys = statuses.filter(|status| status.role() == SiteRole::Standby);
+    let sites: BTreeSet<&String> = standbys.clone().map(|status| &status.site).collect();
+    sites.into_iter().find_map(|site| {
+        let members = standbys.clone().filter(|status| status.site == *site);
+        let rolls = members.map(|status| (status.member.as_str(), roll_of(&status.members)));
+        check_one_cluster(&rolls.collect::<Vec<_>>()).err()
+    })
+}
+
+/// Takes a site without any copy back to the data that it has set aside. Returns the statuses afterwards, if it does.
+async fn resume_kept_data(
+    members: &Members,
+    answers: &SiteStatuses,
+    request: &Promote,
+) -> anyhow::Result<Option<SiteStatuses>> {
+    let Some(Way::Abandon(abandoned)) = &request.way else {
+        return Ok(None);
+    };
+    let site = answers.statuses.iter().map(|(_, status)| status);
+    let resumes = |status: &SiteStatus| needs_kept_data(status, site.clone(), abandoned);
+    let resume = Change::Resume(abandoned.clone());
+    let restarted = restart_each(members, answers, &resume, resumes).await?;
+    if restarted.is_some() {
+        eprintln!(
+            "Warning: no member had a copy, so they went back to the older data that they had set aside"
+        );
+    }
+    Ok(restarted)
+}
+
 /// Makes each superseded or fenced member a standby with its own data. Returns the statuses afterwards, if there was one.
 async fn restart_superseded(
     members: &Members,
@@ -206,24 +248,53 @@ async fn restart_superseded(
     let fenced = returning
         .iter()
         .find(|(_, status)| status.role() == SiteRole::Fenced);
-    if let Some((member, _)) = fenced
-        && request.members.is_empty()
-    {
-        let linearizable = false;
-        let voters = members.list_voter_urls(member, linearizable).await;
-        let voters = voters
-            .map_err(|error| anyhow!(describe_status(member, &error)))?
-            .len();
+    if let Some((_, status)) = fenced {
+        let listed = if request.members.is_empty() {
+            &status.members
+        } else {
+            &request.members
+        };
+        let answers_as = |listed: &&FirstMember| {
+            answers
+                .statuses
+                .iter()
+                .any(|(_, status)| status.member == listed.name)
+        };
         ensure!(
-            answers.statuses.len() > voters / 2,
-            "a promotion needs most of the {voters} members, and nothing was changed. Give all their endpoints. If some \
-             are gone for good, name the others with --members"
+            listed.iter().filter(answers_as).count() >= majority(listed.len()),
+            "a promotion needs most of the {} members, and nothing was changed. Give all their endpoints. If some are \
+             gone for good, name the others with --members",
+            listed.len()
         );
     }
-    for (member, _) in returning {
+    restart_each(
+        members,
+        answers,
+        &Change::Promote(request.clone()),
+        |status| find_abandoned(status, request).is_some(),
+    )
+    .await
+}
+
+/// Sends a change to the members that must restart before a promotion, and waits until none must any more.
+async fn restart_each(
+    members: &Members,
+    answers: &SiteStatuses,
+    change: &Change,
+    must_restart: impl Fn(&SiteStatus) -> bool,
+) -> anyhow::Result<Option<SiteStatuses>> {
+    let waiting: Vec<_> = answers
+        .statuses
+        .iter()
+        .filter(|(_, status)| must_restart(status))
+        .collect();
+    if waiting.is_empty() {
+        return Ok(None);
+    }
+    for (member, _) in waiting {
         let changed = members
             .with_call_timeout(CHANGE_TIMEOUT)
-            .change_site(member, Change::Promote(request.clone()))
+            .change_site(member, change.clone())
             .await;
         changed.map_err(|error| anyhow!(describe_status(member, &error)))?;
     }
@@ -231,18 +302,23 @@ async fn restart_superseded(
     let deadline = Instant::now() + START_TIMEOUT;
     loop {
         let current = members.site_statuses().await;
-        if current
+        let ready = current
             .statuses
             .iter()
-            .filter(|answer| !is_abandoned(answer))
-            .count()
-            >= answers.statuses.len()
-        {
+            .filter(|(_, status)| !must_restart(status));
+        if ready.count() >= answers.statuses.len() {
             return Ok(Some(current));
         }
+        // Kept data has its own users.
+        ensure!(
+            answers.is_login_refused || !current.is_login_refused,
+            "{}. Repeat the command with the login of root",
+            current.errors.join("; ")
+        );
         ensure!(
             Instant::now() < deadline,
-            "not all members have restarted. Look at their logs, and repeat the command"
+            "not all members have restarted. Look at their logs, and repeat the command. {}",
+            current.errors.join("; ")
         );
         sleep(POLL_INTERVAL).await;
     }
@@ -377,6 +453,7 @@ fn show(answers: &SiteStatuses, as_json: bool) -> anyhow::Result<()> {
     if clusters.len() > 1 {
         problems.push("more than one cluster accepts writes: stop the old primary".to_owned());
     }
+    problems.extend(find_split(answers).filter(|_| problems.is_empty()));
     let has_other_source = |(_, status): &&(Member, SiteStatus)| {
         status.role() == SiteRole::Standby
             && status.index > 0

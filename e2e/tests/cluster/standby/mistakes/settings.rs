@@ -73,6 +73,25 @@ fn former_learner_is_reported() {
 }
 
 #[test]
+fn members_that_each_list_only_themselves_are_refused() {
+    let folder = tempfile::tempdir().unwrap();
+    let [mut east, mut west] =
+        [("east", 1), ("west", 2)].map(|(name, size)| Site::new(folder.path(), name, size));
+    east.start_primary(&[west.remote_flag()]);
+    for (number, url) in west.urls.clone().iter().enumerate() {
+        let flags = ["--cairn-site=west", "--cairn-standby", &east.remote_flag()];
+        let member = Member::new(Kind::Cairn, &format!("west{number}"))
+            .with_client_url(url)
+            .with_flags(flags.map(str::to_owned).to_vec());
+        west.servers
+            .push(member.launch(folder.path(), &[&member], "new"));
+    }
+    wait_for_problem(&west, "would form a cluster without member");
+    assert_fails(&west.run("standby switchover"), "nothing was changed");
+    east.run_ok("put key value");
+}
+
+#[test]
 fn file_that_a_restart_needs_is_missed_before_the_fence() {
     let folder = tempfile::tempdir().unwrap();
     let (east, west) = start_pair_with_password(folder.path(), "secret");

@@ -1,42 +1,118 @@
 //! A second loss, or a second promotion, while the sites have not recovered from the first.
 
+use e2e::Member;
+
 use super::*;
 
-/// Puts the data that a member has kept in the place of its own, as its status advises.
-fn return_to_kept_data(folder: &Path, site: &mut Site, lost_cluster: &str) {
-    let data = folder.join(format!("{}0/member", site.name));
-    let kept = data.with_extension("superseded");
-    let advice = format!("swap the folders {} and {}", kept.display(), data.display());
-    wait_for_problem(site, &advice);
-    assert_fails(&site.run(&abandon(lost_cluster)), &advice);
-    site.servers[0].kill();
-    fs::remove_dir_all(&data).unwrap();
-    fs::rename(kept, data).unwrap();
-    site.servers[0].relaunch();
+/// Waits until the status advises a promotion of the kept data, and returns that command.
+fn advised_promotion(site: &Site) -> String {
+    wait_for_problem(site, "serves the older data");
+    let advice = site.run("standby status").errors;
+    let mut quoted = advice.split('\'');
+    let command = quoted.find_map(|text| {
+        text.strip_prefix("cairn ")
+            .filter(|text| text.contains("--abandon"))
+    });
+    command.unwrap().to_owned()
+}
+
+/// Supersedes east, lets it rejoin, and loses west before east has a copy.
+fn rejoin_without_copy(
+    folder: &Path,
+    adjust: impl Fn(Member) -> Member,
+    size: usize,
+) -> (Site, Site) {
+    let [mut east, mut west] =
+        [("east", size), ("west", 1)].map(|(name, size)| Site::new(folder, name, size));
+    east.launch_with(&[west.remote_flag()], adjust);
+    east.servers.iter_mut().for_each(Server::wait_ready);
+    west.launch_standby(&[east.remote_flag()]);
+    west.wait_until_following(&east, "journal");
+    east.run_ok("put key value");
+    east.servers.iter_mut().for_each(Server::kill);
+    west.run_ok(&abandon(&cluster_id(&west)));
+    east.servers.iter_mut().for_each(Server::relaunch);
+    east.wait_for_all(|status| status["role"] == "superseded");
+    east.run_ok("standby rejoin");
+    east.wait_until_following(&west, "journal");
+
+    // This leaves what the loss of west during the download would.
+    west.servers[0].kill();
+    for (number, server) in east.servers.iter_mut().enumerate() {
+        server.kill();
+        fs::remove_dir_all(folder.join(format!("east{number}/member"))).unwrap();
+        server.relaunch();
+    }
+    east.wait_for_all(|status| status["keptFor"] != "");
+    (east, west)
 }
 
 #[test]
 fn site_that_has_rejoined_serves_its_kept_data_when_the_primary_is_lost() {
     let folder = tempfile::tempdir().unwrap();
-    let (mut east, mut west) = start_pair(folder.path(), 1, &[], |member| member);
-    east.run_ok("put key value");
-    east.servers[0].kill();
-    west.run_ok(&abandon(&cluster_id(&west)));
-    let lost = cluster_id(&west);
-    east.servers[0].relaunch();
-    wait_until("a rejoin", || east.run("standby rejoin").code == 0);
-    east.wait_until_following(&west, "journal");
+    let with_log_apart = |member: Member| {
+        let log = folder.path().join(format!("{}-log", member.name()));
+        member.with_flags(vec![format!("--wal-dir={}", log.display())])
+    };
+    let (east, _west) = rejoin_without_copy(folder.path(), with_log_apart, 3);
+    assert_fails(&east.run(&abandon("1234")), "no member has a copy");
 
-    // This leaves what the loss of west during the download would.
-    west.servers[0].kill();
-    east.servers[0].kill();
-    fs::remove_dir_all(folder.path().join("east0/member")).unwrap();
-    east.servers[0].relaunch();
-    return_to_kept_data(folder.path(), &mut east, &lost);
-    east.wait_for_all(|status| status["role"] == "superseded");
-    east.run_ok(&abandon(&lost));
+    let outcome = east.run(&advised_promotion(&east));
+    assert!(
+        outcome.code == 0 && outcome.errors.contains("older data"),
+        "{outcome:?}"
+    );
+    east.wait_until_primary();
     assert_eq!(read(&east, "key"), "value");
     assert!(revision(&east) > 2 * BILLION);
+    east.run_ok("put key new");
+}
+
+#[test]
+fn kept_data_is_not_resumed_beside_a_primary() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut east, mut west) = rejoin_without_copy(folder.path(), |member| member, 1);
+    let promotion = advised_promotion(&east);
+
+    // A folder in the place of the download fails each try.
+    fs::create_dir(folder.path().join("east0/member/snap/primary.db")).unwrap();
+    west.servers[0].restart();
+    assert_fails(&east.run(&promotion), "Wait for the copy");
+    assert!(folder.path().join("east0/member.superseded").exists());
+
+    // The manual's other way back.
+    west.servers[0].kill();
+    east.servers[0].kill();
+    let data = folder.path().join("east0/member");
+    fs::remove_dir_all(&data).unwrap();
+    fs::rename(data.with_extension("superseded"), data).unwrap();
+    east.servers[0].relaunch();
+    east.wait_for_all(|status| status["role"] == "superseded");
+}
+
+#[test]
+fn kept_data_is_promoted_only_by_its_root() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut east, mut west) = start_pair_with_password(folder.path(), "secret");
+    east.run_ok("put key value");
+    enable_auth(&mut east, &mut west, "secret");
+    west.wait_until_following(&east, "journal");
+    wait_until("a rejoin", || west.run("standby rejoin").code == 0);
+    wait_until("the kept data", || {
+        folder.path().join("west0/member.superseded").exists()
+    });
+    drop(east);
+    west.servers[0].kill();
+    let _ = fs::remove_dir_all(folder.path().join("west0/member"));
+    west.servers[0].relaunch();
+    let promotion = advised_promotion(&west);
+
+    let mut stranger = west.client_of(0..1);
+    stranger.client_flags.clear();
+    assert_fails(&stranger.run(&promotion), "user name is empty");
+    assert_eq!(west.statuses()[0]["role"], "standby");
+    west.run_ok(&promotion);
+    assert_eq!(read(&west, "key"), "value");
 }
 
 #[test]
@@ -53,14 +129,11 @@ fn standby_that_lags_behind_a_promotion_keeps_its_copy() {
     north.launch_standby(&[west.remote_flag()]);
     north.wait_until_following(&west, "journal");
 
-    let lost = cluster_id(&west);
     drop((east, west));
     north.servers[0].kill();
     fs::remove_dir_all(folder.path().join("north0/member")).unwrap();
     north.servers[0].relaunch();
-    return_to_kept_data(folder.path(), &mut north, &lost);
-    north.wait_for_all(|status| status["index"] != 0);
-    north.run_ok(&format!("{} --without-claim", abandon(&cluster_id(&north))));
+    north.run_ok(&format!("{} --without-claim", advised_promotion(&north)));
     assert_eq!(read(&north, "key"), "value");
     assert!(revision(&north) > BILLION);
 }
@@ -85,9 +158,9 @@ fn kept_data_is_not_advised_beside_a_member_with_a_copy() {
     fs::remove_dir_all(folder.path().join("west0/member")).unwrap();
     west.servers[0].relaunch();
     wait_for_problem(&first, "the member needs a new copy");
-    assert!(!first.run("standby status").errors.contains("swap"));
+    assert!(!first.run("standby status").errors.contains("older data"));
     west.servers[1].kill();
-    wait_for_problem(&first, "swap the folders");
+    wait_for_problem(&first, "serves the older data");
 }
 
 /// Demotes east, which then goes down. Returns the command with which it can return, and the token.
@@ -164,12 +237,13 @@ fn part_of_a_fenced_site_does_not_replace_the_rest() {
     assert_fails(&first.run(&way_back), "nothing was changed");
     assert_eq!(first.statuses()[0]["role"], "fenced");
 
-    // This list lacks a majority too, which shows only after the member has left.
-    let line = first.run_ok("member list");
-    let line = line.lines().find(|line| line.contains("east0")).unwrap();
-    let own = format!("--members=east0={}", line.split(", ").nth(3).unwrap());
+    let own = only_first_member(&east);
     let gone = format!("{way_back} {own},gone=http://127.0.0.1:1");
-    assert_fails(&first.run(&gone), "a promotion needs 2");
+    assert_fails(&first.run(&gone), "nothing was changed");
+
+    // A wrong URL shows only after the member has left.
+    let wrong = format!("{way_back} --members=east0=http://127.0.0.1:1");
+    assert_fails(&first.run(&wrong), "a promotion needs 1");
     let others = east.client_of(1..3);
     wait_until("a cancellation", || {
         others.run("standby cancel --force").code == 0
@@ -179,6 +253,70 @@ fn part_of_a_fenced_site_does_not_replace_the_rest() {
         &first.run(&format!("{way_back} {own}")),
         "serves as a primary",
     );
+}
+
+/// The flag that names `east0` as the only member.
+fn only_first_member(east: &Site) -> String {
+    let url = east.statuses()[0]["members"][0]["peerUrls"][0].clone();
+    format!("--members=east0={}", url.as_str().unwrap())
+}
+
+#[test]
+fn members_that_a_return_has_left_out_are_superseded() {
+    for cancels_first in [false, true] {
+        let folder = tempfile::tempdir().unwrap();
+        let (mut east, west, _link) = start_cut_pair(folder.path());
+        drop(west);
+        east.run_ok("standby demote --successor=west");
+        east.wait_for_all(|status| status["role"] == "fenced");
+        let way_back = format!(
+            "{} --without-claim {}",
+            abandon(&cluster_id(&east)),
+            only_first_member(&east)
+        );
+        let (first, others) = (east.client_of(0..1), east.client_of(1..3));
+
+        if cancels_first {
+            // The two parts never run at the same time, until both accept writes.
+            east.servers[1..].iter_mut().for_each(Server::kill);
+            first.run_ok(&way_back);
+            east.servers[0].kill();
+            east.servers[1..].iter_mut().for_each(Server::relaunch);
+            wait_until("a cancellation", || {
+                others.run("standby cancel --force").code == 0
+            });
+            east.servers[0].restart();
+        } else {
+            first.run_ok(&way_back);
+            assert_ne!(others.run("standby cancel --force").code, 0);
+        }
+        others.wait_for_all(|status| status["role"] == "superseded");
+        wait_for_problem(&others, "other members of this site have become cluster");
+        first.run_ok("put key value");
+    }
+}
+
+#[test]
+fn member_that_has_missed_the_return_of_its_fenced_site_joins() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut east, mut west, link) = start_cut_pair(folder.path());
+    east.run_ok("standby demote --successor=west");
+    east.wait_for_all(|status| status["role"] == "fenced");
+    let way_back = format!("{} --without-claim", abandon(&cluster_id(&east)));
+    east.servers[2].kill();
+    let most = east.client_of(0..2);
+    most.run_ok(&way_back);
+    link.set_cut(false);
+    west.wait_until_following(&most, "journal");
+
+    // It learns of the promotion from west first.
+    east.servers[..2].iter_mut().for_each(Server::kill);
+    east.servers[2].relaunch();
+    std::thread::sleep(Duration::from_secs(3));
+    west.servers[0].kill();
+    east.servers[..2].iter_mut().for_each(Server::relaunch);
+    let new_id = most.wait_until_primary()["clusterId"].clone();
+    east.wait_for_all(|status| status["role"] == "primary" && status["clusterId"] == new_id);
 }
 
 #[test]
@@ -231,10 +369,6 @@ fn restore_with_the_id_of_its_ancestor_is_fenced_by_a_new_claim() {
     restore(folder.path(), &mut east, &member, "etcd-cluster");
     east.servers[0].restart();
     assert_eq!(cluster_id(&east), first_id);
-    // The ID of a successor follows from the index, so this log must not end where the first one did.
-    for _ in 0..20 {
-        east.run_ok("put key value");
-    }
     let _archiver = east.start_archiver();
     wait_until("a rejoin", || west.run("standby rejoin").code == 0);
     west.wait_until_following(&east, "journal");
@@ -244,6 +378,37 @@ fn restore_with_the_id_of_its_ancestor_is_fenced_by_a_new_claim() {
     }
     west.run_ok(&abandon(&first_id));
     east.wait_for_all(|status| status["role"] == "superseded");
+}
+
+#[test]
+fn successor_of_a_restore_does_not_get_the_id_of_its_ancestor() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut east, mut west) = start_pair(folder.path(), 1, &[], |member| member);
+    for _ in 0..20 {
+        east.run_ok("put key value");
+    }
+    for (standby, primary) in [(&west, &east), (&east, &west)] {
+        standby.wait_until_following(primary, "journal");
+        standby.run_ok("standby switchover");
+    }
+    let ancestor = east.statuses()[0]["forks"][0].clone();
+    west.servers[0].kill();
+    let member = back_up(folder.path(), &east);
+    restore(folder.path(), &mut east, &member, "etcd-cluster");
+    east.servers[0].restart();
+    wipe(folder.path(), &mut west);
+    west.servers[0].relaunch();
+    west.wait_until_following(&east, "journal");
+
+    // The fence is the last entry.
+    while east.statuses()[0]["index"].as_u64().unwrap() + 1 < ancestor["index"].as_u64().unwrap() {
+        east.run_ok("put key value");
+    }
+    west.run_ok("standby switchover");
+    let fork = west.statuses()[0]["forks"][2].clone();
+    assert_eq!(fork["source"], ancestor["source"]);
+    assert_eq!(fork["index"], ancestor["index"].as_u64().unwrap() + 1);
+    east.wait_until_following(&west, "journal");
 }
 
 #[test]

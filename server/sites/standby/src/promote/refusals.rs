@@ -6,6 +6,7 @@ use process::format_error;
 use proto::cairnpb::Fork;
 use succession::{
     Token,
+    agreement::{Ballot, Outcome},
     fork::{first_revision, is_same_standby},
     history,
 };
@@ -119,7 +120,7 @@ impl Attempt<'_> {
             .reserved
             .iter()
             .filter(|(member, _)| fork.members.contains(member));
-        2 * here.clone().count() >= fork.members.len()
+        self.decide(&fork.members, |_| Ballot::Against) == Some(Outcome::Aborted)
             && here.any(|(_, report)| {
                 report.status.has_unfinished_promotion
                     || report

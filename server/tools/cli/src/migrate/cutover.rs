@@ -10,7 +10,7 @@ use cutover::{
 };
 use follower::{Alarm, STOPPED_AFTER, Source, alarms_of, survey::Survey};
 use process::{format_error, signals::ShutdownSignals};
-use succession::Fence;
+use succession::{Fence, agreement::majority};
 use tokio::{
     process::Command,
     time::{sleep, timeout},
@@ -81,6 +81,9 @@ pub(super) async fn run(settings: &Cutover) -> anyhow::Result<()> {
             if is_fenced || answers.statuses().any(|status| status.vote.is_holding()) {
                 print("Aborting an earlier cut-over");
                 abort_up_to(&coordinator.source, &coordinator.followers, attempt - 1).await?;
+            }
+            if let Some(split) = &coordinator.followers.split {
+                bail!("nothing was changed: {split}");
             }
             answers
                 .require_all()
@@ -421,7 +424,7 @@ impl Coordinator<'_> {
         loop {
             let answers = self.followers.ask(Some(Request::Commit { attempt })).await;
             let serving = self.followers.serving_members(&answers).await;
-            if serving.len() > answers.0.len() / 2 {
+            if serving.len() >= majority(answers.0.len()) {
                 let served_at = *served_at.get_or_insert_with(Instant::now);
                 if serving.len() == answers.0.len() || served_at.elapsed() >= LAST_MEMBER_TIMEOUT {
                     self.report_success(&answers, &serving, served_at);

@@ -6,6 +6,7 @@ use config::Client;
 use cutover::{Clusters, PATH, Peer, Request, Status};
 use follower::Source;
 use futures::future::join_all;
+use succession::agreement::{Roll, check_one_cluster};
 
 /// All members of the new cluster.
 pub(super) struct Followers {
@@ -13,6 +14,8 @@ pub(super) struct Followers {
     members: Vec<(String, Member)>,
     /// The status of the first follower that answered.
     first: Status,
+    /// Why the given followers would not form one cluster.
+    pub split: Option<String>,
 }
 
 /// The answer of each member to one request, with its name.
@@ -48,8 +51,13 @@ impl Followers {
             };
             members.push((name.clone(), member));
         }
+        let rolls: Vec<(&str, Roll)> = answers
+            .iter()
+            .map(|(_, status)| (status.name.as_str(), status.members.clone()))
+            .collect();
         Ok(Self {
             members,
+            split: check_one_cluster(&rolls).err(),
             first: first.clone(),
             client,
         })
