@@ -343,7 +343,9 @@ impl Etcd for Grpc {
     async fn site_status(&self, address: &str, timeout: Duration) -> Result<SiteStatus, String> {
         let addresses = [address.to_owned()];
         let response = self.try_members(&addresses, timeout, |channel| async {
-            SiteClient::new(channel).status(SiteStatusRequest {}).await
+            SiteClient::new(channel)
+                .status(SiteStatusRequest::default())
+                .await
         });
         Ok(response.await?.into_inner())
     }

@@ -352,7 +352,10 @@ impl Node {
         let look_for_successor = async {
             // The task that watches the other site reports an error.
             if !is_new {
-                let _ = site::look_for_successor(shared).await;
+                let _ = tokio::join!(
+                    site::look_for_successor(shared),
+                    site::neighbours::look_for_successor(shared)
+                );
             }
         };
         tokio::join!(tasks::publish_attributes(shared), look_for_successor);

@@ -31,6 +31,7 @@ use state::Error;
 use succession::{
     Fence, Token,
     fork::{Relation, find_abandoned, find_successor, has_missed, relate, yield_to},
+    text::describe_own_successor,
 };
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -73,7 +74,7 @@ pub(crate) struct Site {
 /// What a primary has found when it last asked the other site.
 #[derive(Clone, Default)]
 struct OtherSite {
-    /// Why no member has answered.
+    /// Why no member has answered, or one has refused the login.
     error: Option<String>,
     /// The ID of a cluster that accepts writes there.
     rival: Option<String>,
@@ -219,8 +220,8 @@ pub(crate) async fn status(shared: &Shared) -> anyhow::Result<SiteStatus> {
     if !site.is_standby {
         let OtherSite { error, rival } = site.other.lock().clone();
         let rival = rival.or_else(|| site.archived_rival.lock().clone());
-        let blind = error
-            .map(|error| format!("it would not notice a promotion of the other site: {error}"));
+        let blind =
+            error.map(|error| format!("it may not notice a primary at the other site: {error}"));
         let doubled = rival.as_ref().map(|id| {
             format!("cluster {id} accepts writes at the other site too: stop one of the two")
         });
@@ -301,11 +302,16 @@ pub(crate) async fn change(shared: Arc<Shared>, change: Change) -> anyhow::Resul
                 shared.site.has_name(),
                 "a standby needs --cairn-site and --cairn-remote: restart this member with them"
             );
-            shared
+            let checked = shared
                 .site
                 .remote
                 .check_rejoin(&successor.cluster_id, SiteRole::Superseded)
-                .await?;
+                .await;
+            ensure!(
+                checked.is_ok() || successor.site != shared.site.config.site.name,
+                describe_own_successor(successor)
+            );
+            checked?;
             let (keep_data, members) = (request.keep_data, own_members(&shared));
             restart_as(&shared, &Record::Clearing { keep_data, members })?;
         }
@@ -455,8 +461,7 @@ async fn unfence(shared: &Arc<Shared>, force: bool) -> anyhow::Result<()> {
     if let Some(fork) = shared.site.successor.get() {
         ensure!(
             fork.site != shared.site.config.site.name,
-            "other members of this site have become cluster {}: run 'cairn standby status'",
-            fork.cluster_id
+            describe_own_successor(fork)
         );
         bail!(
             "site {} has replaced this cluster. 'cairn standby rejoin' makes it a standby. If that site is gone, run \
@@ -548,14 +553,9 @@ fn own_members(shared: &Shared) -> Vec<FirstMember> {
 /// Acts on the fork that has replaced this cluster. With `may_clear`, a member that only lacks entries gets a new copy.
 async fn give_way(shared: &Arc<Shared>, fork: Fork, may_clear: bool) -> anyhow::Result<()> {
     let site = &shared.site;
-    // The other site can show a promotion of this one too. The new cluster notifies its own members.
+    // The other site can show a promotion of this one too. A member joins that when it is notified, and never follows it.
     if fork.site == site.config.site.name {
-        let has_missed = has_missed(&status(shared).await?, &fork);
-        return if has_missed {
-            Ok(())
-        } else {
-            supersede(shared, fork)
-        };
+        return supersede(shared, fork);
     }
     let (own, digest) = standby::describe_with_digest(
         &site.config,
@@ -644,15 +644,22 @@ pub(crate) async fn look_for_successor(shared: &Arc<Shared>) -> anyhow::Result<(
             && other.site != shared.site.config.site.name
     });
     *shared.site.other.lock() = OtherSite {
-        error: answers
-            .errors
-            .first()
-            .filter(|_| answers.statuses.is_empty())
-            .cloned(),
+        error: (!answers.errors.is_empty()
+            && (answers.statuses.is_empty() || answers.is_login_refused))
+            .then(|| answers.errors.join("; ")),
         rival: rival.map(|rival| rival.cluster_id.clone()),
     };
 
-    let forks: Vec<Fork> = others().flat_map(|other| other.forks.clone()).collect();
+    let mut forks: Vec<Fork> = others().flat_map(|other| other.forks.clone()).collect();
+    if answers.is_login_refused {
+        forks.extend(
+            shared
+                .site
+                .remote
+                .ask_for_successors(&cluster_id(shared))
+                .await,
+        );
+    }
     let known = shared.site.successor.get();
     if forks.is_empty() && known.is_none() && rival.is_none() {
         return Ok(());

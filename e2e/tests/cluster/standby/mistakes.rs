@@ -213,7 +213,7 @@ fn wiped_former_primary_never_stays_beside_its_successor() {
     west.servers[0].kill();
     wipe(folder.path(), &mut east);
     east.start_primary(&[west.remote_flag()]);
-    wait_for_problem(&east, "would not notice a promotion");
+    wait_for_problem(&east, "may not notice a primary");
     west.servers[0].restart();
     east.wait_for_all(|status| status["role"] == "superseded");
     west.run_ok("put key later");

@@ -457,6 +457,16 @@ fn resume_kept_data(facts: &Facts<'_>, spec: &Replication) -> Option<Verdict> {
     let (number, _) = sites
         .iter()
         .find(|(_, own)| needs_kept_data(own, sites.values(), abandoned))?;
+    let mut members = facts.observed.members.keys();
+    if let Some(absent) =
+        members.find(|number| facts.has_objects(**number) && !sites.contains_key(number))
+    {
+        let message = format!(
+            "{} may have a copy, and does not answer. If its volume is lost, replace it",
+            facts.observed.names.member(*absent)
+        );
+        return Some(Verdict::working(Step::Wait, "Promoting", message));
+    }
     Some(Verdict {
         stalled: refusal(facts, site::Step::PROMOTE, "PromotionRefused"),
         ..Verdict::working(

@@ -25,9 +25,23 @@ impl<B: MaintenanceBackend> Site for SiteService<B> {
         &self,
         request: Request<SiteStatusRequest>,
     ) -> Result<Response<SiteStatus>, Status> {
-        self.require_root(&request).await?;
-        let status = self.backend.site_status().await;
-        status.map(Response::new).map_err(status::from_error)
+        let source = &request.get_ref().successors_of;
+        if source.is_empty() {
+            self.require_root(&request).await?;
+        }
+        let mut status = self
+            .backend
+            .site_status()
+            .await
+            .map_err(status::from_error)?;
+        if !source.is_empty() {
+            status.forks.retain(|fork| fork.source == *source);
+            status = SiteStatus {
+                forks: status.forks,
+                ..SiteStatus::default()
+            };
+        }
+        Ok(Response::new(status))
     }
 
     async fn change(&self, request: Request<SiteChange>) -> Result<Response<SiteChanged>, Status> {

@@ -49,7 +49,7 @@ pub struct Member {
     /// The member's client URL, as it was configured or discovered.
     pub endpoint: String,
     pub(crate) uri: Uri,
-    channel: Channel,
+    pub(crate) channel: Channel,
 }
 
 impl Member {

@@ -5,11 +5,12 @@ use std::time::Duration;
 use futures::future::join_all;
 use proto::{
     cairnpb::{
-        SiteChange, SiteChanged, SiteStatus, SiteStatusRequest, site_change::Change,
+        Fork, SiteChange, SiteChanged, SiteStatus, SiteStatusRequest, site_change::Change,
         site_client::SiteClient,
     },
     etcdserverpb::{HashKvRequest, HashKvResponse, maintenance_client::MaintenanceClient},
 };
+use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use crate::{Member, Members, describe_status};
@@ -48,8 +49,9 @@ impl Members {
 
     /// Asks all members for their roles at once.
     pub async fn site_statuses(&self) -> SiteStatuses {
+        let request = SiteStatusRequest::default();
         let ask = async |member: Member| {
-            let response = self.send(&member, &SiteStatusRequest {}, async |channel, request| {
+            let response = self.send(&member, &request, async |channel, request| {
                 SiteClient::new(channel).status(request).await
             });
             let status = response.await.map(tonic::Response::into_inner);
@@ -69,6 +71,18 @@ impl Members {
             }
         }
         answers
+    }
+
+    /// The promotions that have replaced a cluster, as far as the members answer within `limit`. It does not log in.
+    pub async fn successors_of(&self, cluster_id: &str, limit: Duration) -> Vec<Fork> {
+        let ask = async |member: Member| {
+            let successors_of = cluster_id.to_owned();
+            let mut client = SiteClient::new(member.channel);
+            let response = timeout(limit, client.status(SiteStatusRequest { successors_of })).await;
+            Some(response.ok()?.ok()?.into_inner().forks)
+        };
+        let answers = join_all(self.current().await.into_iter().map(ask)).await;
+        answers.into_iter().flatten().flatten().collect()
     }
 
     /// Asks one member for a change of roles.

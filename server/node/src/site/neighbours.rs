@@ -1,19 +1,20 @@
-//! Finds a successor at the member's own site. Some members of a fenced cluster can leave it and be promoted, while the
-//! others still have a quorum.
+//! Finds a successor at the member's own site. With `--members`, some members are promoted while the others are down,
+//! and those may come back with a quorum of the old cluster.
 
 use std::sync::Arc;
 
+use datadir::role::Record;
 use process::format_error;
 use proto::cairnpb::FirstMember;
-use succession::fork::{find_successor, has_left_out};
+use succession::fork::{find_successor_beside, first_revision};
 use tokio::time::sleep;
 
-use super::{WATCH_INTERVAL, own_members, status, supersede};
+use super::{WATCH_INTERVAL, own_members, restart_as, status, supersede};
 use crate::shared::Shared;
 
 /// The task of a primary's member that has a site name. It has its own, because a member that hangs makes it wait.
 pub(crate) async fn watch(shared: Arc<Shared>) {
-    while !shared.site.is_superseded() {
+    loop {
         sleep(WATCH_INTERVAL).await;
         if let Err(error) = look_for_successor(&shared).await {
             return shared.fail_node(format_error(&error));
@@ -22,8 +23,8 @@ pub(crate) async fn watch(shared: Arc<Shared>) {
 }
 
 /// Asks the members without a raft connection whether they have replaced this cluster, and acts on that.
-pub(super) async fn look_for_successor(shared: &Shared) -> anyhow::Result<()> {
-    let Some(transport) = shared.transport() else {
+pub(crate) async fn look_for_successor(shared: &Shared) -> anyhow::Result<()> {
+    let Some(transport) = shared.transport().filter(|_| shared.site.has_name()) else {
         return Ok(());
     };
     let own_name = &shared.settings.name;
@@ -36,15 +37,24 @@ pub(super) async fn look_for_successor(shared: &Shared) -> anyhow::Result<()> {
             })
     };
     let absent: Vec<_> = own_members(shared).into_iter().filter(is_absent).collect();
-    let site = &shared.site.config.site.name;
-    let mut forks = standby::ask_for_forks(transport.client(), site, &absent).await;
-
-    // The new cluster notifies its own members, which then join it.
-    forks.retain(|fork| has_left_out(fork, site, own_name));
-    if !forks.is_empty()
-        && let Some(fork) = find_successor(&status(shared).await?, &forks)
-    {
-        supersede(shared, fork.clone())?;
+    let neighbours =
+        standby::ask_neighbours(transport.client(), &shared.site.config.site.name, &absent).await;
+    if neighbours.is_empty() {
+        return Ok(());
     }
-    Ok(())
+
+    let own = status(shared).await?;
+    let mut successors = neighbours
+        .iter()
+        .filter_map(|neighbour| find_successor_beside(&own, neighbour));
+    match (successors.next(), &own.successor) {
+        (Some(fork), None) => supersede(shared, fork.clone()),
+        // The successor that it knows is of the past, and so is the advice that names it.
+        (Some(fork), Some(known))
+            if first_revision(known) <= first_revision(fork) && known.site != own.site =>
+        {
+            restart_as(shared, &Record::Superseded(fork.clone()))
+        }
+        _ => Ok(()),
+    }
 }

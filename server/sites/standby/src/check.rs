@@ -356,13 +356,17 @@ pub fn find_full_quota(size: i64, quota_bytes: i64) -> Option<String> {
     })
 }
 
-/// The promotions that led to the clusters of these members of the site, as far as they answer.
-pub async fn ask_for_forks(peers: &peer::Client, site: &str, members: &[FirstMember]) -> Vec<Fork> {
+/// The statuses of those members of the site that answer.
+pub async fn ask_neighbours(
+    peers: &peer::Client,
+    site: &str,
+    members: &[FirstMember],
+) -> Vec<SiteStatus> {
     let reports = ask_members(peers, site, members)
         .await
         .into_iter()
         .flatten();
-    reports.flat_map(|report| report.status.forks).collect()
+    reports.map(|report| report.status).collect()
 }
 
 /// The reports of those members of the site that answer.

@@ -93,6 +93,14 @@ impl Remote {
         answers
     }
 
+    /// The promotions that the other site knows to have replaced a cluster. That needs no login.
+    pub async fn ask_for_successors(&self, cluster_id: &str) -> Vec<Fork> {
+        match &self.members {
+            Some(members) => members.successors_of(cluster_id, ASK_TIMEOUT).await,
+            None => Vec::new(),
+        }
+    }
+
     pub(crate) fn has_archive(&self) -> bool {
         self.location.is_some()
     }
@@ -237,6 +245,9 @@ impl Remote {
                 .iter()
                 .any(|(_, status)| matches!(status.role(), SiteRole::Primary | SiteRole::Fenced))
         };
+        if !has_source {
+            check_no_refusal(&answers)?;
+        }
         if !has_source && role == SiteRole::Superseded {
             check_no_later_copy(&answers, cluster_id)?;
         }
@@ -298,11 +309,7 @@ pub fn is_recent(time: i64) -> bool {
 
 /// Fails if the other site has a primary, which older data must not replace. `advice` says what to do instead.
 pub(crate) fn check_not_serving(answers: &SiteStatuses, advice: &str) -> anyhow::Result<()> {
-    ensure!(
-        !answers.is_login_refused || !answers.statuses.is_empty(),
-        "the other site runs, and may be the primary: {}. Correct the credentials for it, or stop it first",
-        answers.errors.join("; ")
-    );
+    check_no_refusal(answers)?;
     for (_, other) in &answers.statuses {
         ensure!(
             other.role() != SiteRole::Primary || !other.has_leader,
@@ -310,6 +317,16 @@ pub(crate) fn check_not_serving(answers: &SiteStatuses, advice: &str) -> anyhow:
             other.site
         );
     }
+    Ok(())
+}
+
+/// A member that refuses the login is not gone, whatever the others say. They may be left over from an earlier cluster.
+fn check_no_refusal(answers: &SiteStatuses) -> anyhow::Result<()> {
+    ensure!(
+        !answers.is_login_refused,
+        "the other site runs, and may be the primary: {}. Correct the credentials for it, or stop it first",
+        answers.errors.join("; ")
+    );
     Ok(())
 }
 

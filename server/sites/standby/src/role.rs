@@ -8,6 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, bail, ensure};
+use client::SiteStatuses;
 use config::Config;
 use datadir::{
     DataPaths, create_private_folder, folder_of, has_data, ignore_missing,
@@ -15,12 +16,12 @@ use datadir::{
     staged, sync_folder,
 };
 use proto::{
-    cairnpb::{FirstMember, Fork, SiteRole},
+    cairnpb::{FirstMember, Fork, SiteRole, SiteStatus},
     raftpb::HardState,
 };
 use snapshot::{InitialCluster, InitialMember};
 use state::{Applied, Members, Replica};
-use succession::fork::{cluster_token, first_entry, log_start};
+use succession::fork::{cluster_token, first_entry, log_start, own_promotion};
 use tracing::{info, warn};
 use wal::{Metadata, OsVfs, Wal};
 
@@ -95,21 +96,28 @@ pub async fn is_empty_beside_primary(
         return Ok(false);
     }
     let remote = Remote::new(&config.site)?;
-    let statuses = remote.ask().await.statuses;
-    if statuses
-        .iter()
-        .any(|(_, status)| status.role() != SiteRole::Standby && status.site != config.site.name)
+    let SiteStatuses {
+        statuses,
+        is_login_refused,
+        ..
+    } = remote.ask().await;
+    if is_login_refused
+        || statuses.iter().any(|(_, status)| {
+            status.role() != SiteRole::Standby && status.site != config.site.name
+        })
     {
         return Ok(true);
     }
 
     // The other site may be down or wiped, but the members beside this one know the role too.
     let reports = ask_members(&peers()?, &config.site.name, &initial_cluster(config)).await;
-    let is_beside_standby = reports
+    let has_changed_role =
+        |status: &SiteStatus| status.role() == SiteRole::Standby || own_promotion(status).is_some();
+    let is_beside_data = reports
         .iter()
         .flatten()
-        .any(|report| report.status.role() == SiteRole::Standby);
-    Ok(is_beside_standby || (statuses.is_empty() && remote.has_recent_heartbeat().await))
+        .any(|report| has_changed_role(&report.status));
+    Ok(is_beside_data || (statuses.is_empty() && remote.has_recent_heartbeat().await))
 }
 
 /// Completes a change of the role, and returns the role.

@@ -131,14 +131,6 @@ pub fn needs_kept_data<'a>(
 /// backup gives way. Otherwise the history that began at the higher revision stays, so revisions do not go back.
 /// Returns the fork that supersedes `own`, at index 0.
 pub fn yield_to(own: &SiteStatus, other: &SiteStatus) -> Option<Fork> {
-    let start = |status: &SiteStatus| {
-        let promoted_at = status.forks.last().map_or(0, first_revision);
-        status
-            .histories
-            .last()
-            .map_or(0, |history| history.revision)
-            .max(promoted_at)
-    };
     // Each must name the other, or a wrong endpoint would stop a cluster that has nothing to do with it. But the first
     // member that gives way raises the fence, and then `other` names no rival any more.
     let token = own.token.parse::<Token>();
@@ -148,7 +140,7 @@ pub fn yield_to(own: &SiteStatus, other: &SiteStatus) -> Option<Fork> {
     let loses = other.role() == SiteRole::Primary
         && find_successor(other, &own.forks).is_none()
         && !is_outdated_backup(other, own)
-        && (is_outdated_backup(own, other) || (are_rivals && start(own) < start(other)));
+        && (is_outdated_backup(own, other) || (are_rivals && start_of(own) < start_of(other)));
     loses.then(|| Fork {
         source: own.cluster_id.clone(),
         cluster_id: other.cluster_id.clone(),
@@ -157,6 +149,16 @@ pub fn yield_to(own: &SiteStatus, other: &SiteStatus) -> Option<Fork> {
         used_revision: other.revision,
         ..Fork::default()
     })
+}
+
+/// The revision at which a cluster was last promoted or restored.
+fn start_of(status: &SiteStatus) -> i64 {
+    let promoted_at = status.forks.last().map_or(0, first_revision);
+    let began_at = status
+        .histories
+        .last()
+        .map_or(0, |history| history.revision);
+    began_at.max(promoted_at)
 }
 
 /// Whether `own` was restored from a history that `other` has replaced. A restore from the history of `other` itself is
@@ -205,7 +207,7 @@ pub fn follows_promoted_cluster(own: &SiteStatus) -> bool {
 pub fn has_missed(own: &SiteStatus, fork: &Fork) -> bool {
     let is_source = history::is_same(history::ids(&own.histories), &fork.source_history);
     let is_outdated = match &own.successor {
-        Some(successor) => successor.cluster_id == fork.source,
+        Some(successor) => successor.cluster_id == fork.source || successor == fork,
         None => is_source && !own.has_leader,
     };
     is_outdated
@@ -213,9 +215,27 @@ pub fn has_missed(own: &SiteStatus, fork: &Fork) -> bool {
         && fork.members.iter().any(|member| member.name == own.member)
 }
 
-/// Whether a promotion was one of this member's own site, and does not have it.
-pub fn has_left_out(fork: &Fork, site: &str, member: &str) -> bool {
-    fork.site == site && fork.members.iter().all(|first| first.name != member)
+/// The promotion that has made the cluster of a member at its site.
+pub fn own_promotion(status: &SiteStatus) -> Option<&Fork> {
+    let is_own = |fork: &&Fork| fork.cluster_id == status.cluster_id && fork.site == status.site;
+    status.forks.last().filter(is_own)
+}
+
+/// The promotion by which `neighbour`, which `own` still counts as a member, has replaced the cluster of `own`. A cluster
+/// that it does not descend from was restored or created again. That gives way only to a later one that serves.
+pub fn find_successor_beside<'a>(own: &SiteStatus, neighbour: &'a SiteStatus) -> Option<&'a Fork> {
+    let is_ancestor = |fork: &Fork| {
+        own.forks
+            .iter()
+            .any(|own| own.cluster_id == fork.cluster_id)
+    };
+    let fork = own_promotion(neighbour)
+        .filter(|fork| !is_ancestor(fork) && fork.cluster_id != own.cluster_id)?;
+    let continues_own =
+        |fork: &Fork| history::is_same(history::ids(&own.histories), &fork.source_history);
+    let serves = neighbour.role() == SiteRole::Primary && neighbour.has_leader;
+    (neighbour.forks.iter().any(continues_own) || (serves && start_of(own) <= first_revision(fork)))
+        .then_some(fork)
 }
 
 /// Whether two forks are attempts of the same standby. Sites may have the same name by mistake, but no peer URL.
@@ -437,6 +457,42 @@ mod tests {
                 "{index} {revision}"
             );
             assert_eq!(yield_to(&other, &own), None);
+        }
+    }
+
+    #[test]
+    fn restore_yields_to_a_neighbour_only_if_that_serves_and_is_later() {
+        let neighbour = |has_leader| SiteStatus {
+            site: "west".into(),
+            cluster_id: "b".into(),
+            has_leader,
+            forks: vec![Fork {
+                source_history: vec!["1".into()],
+                ..fork()
+            }],
+            ..SiteStatus::default()
+        };
+        let mut own = SiteStatus {
+            cluster_id: "a".into(),
+            ..SiteStatus::default()
+        };
+        history::name(&mut own.histories, 1);
+        assert!(find_successor_beside(&own, &neighbour(false)).is_some());
+
+        for (revision, has_leader, yields) in
+            [(30, true, true), (30, false, false), (1000, true, false)]
+        {
+            let mut restore = own.clone();
+            history::begin(&mut restore.histories, 0, revision);
+            assert_eq!(
+                find_successor_beside(&restore, &neighbour(has_leader)).is_some(),
+                yields
+            );
+            restore.forks = vec![fork()];
+            assert_eq!(
+                find_successor_beside(&restore, &neighbour(has_leader)),
+                None
+            );
         }
     }
 

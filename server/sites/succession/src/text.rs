@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use proto::cairnpb::{Fork, SiteRole, SiteStatus};
 
-use crate::fork::{has_left_out, has_source_of};
+use crate::fork::has_source_of;
 
 /// A standby is late if it lags this much more than its delay. The archive alone is about ten seconds behind.
 const MAX_LAG_MILLIS: i64 = 60_000;
@@ -31,6 +31,15 @@ pub fn format_time(millis: i64) -> String {
     }
 }
 
+/// What becomes of a member that a promotion of its own site has left behind.
+pub fn describe_own_successor(fork: &Fork) -> String {
+    format!(
+        "other members of this site have become cluster {}. Unless this member joins by itself, save what you need of \
+         its data, delete that, and add it to that cluster",
+        fork.cluster_id
+    )
+}
+
 /// Why a member does not do what its role promises. The text changes only with the cause.
 pub fn find_problem(status: &SiteStatus) -> Option<String> {
     if let Some(fork) = &status.successor {
@@ -40,11 +49,8 @@ pub fn find_problem(status: &SiteStatus) -> Option<String> {
             cluster_id,
             ..
         } = fork;
-        if has_left_out(fork, &status.site, &status.member) {
-            return Some(format!(
-                "other members of this site have become cluster {cluster_id}. Save what you need of this member's data, \
-                 delete it, and add the member to that cluster"
-            ));
+        if *site == status.site {
+            return Some(describe_own_successor(fork));
         }
         let state = if has_source_of(status, fork) {
             format!(

@@ -211,14 +211,40 @@ async fn resume_kept_data(
     };
     let site = answers.statuses.iter().map(|(_, status)| status);
     let resumes = |status: &SiteStatus| needs_kept_data(status, site.clone(), abandoned);
-    let resume = Change::Resume(abandoned.clone());
-    let restarted = restart_each(members, answers, &resume, resumes).await?;
-    if restarted.is_some() {
-        eprintln!(
-            "Warning: no member had a copy, so they went back to the older data that they had set aside"
+    let Some(first) = site.clone().find(|status| resumes(status)) else {
+        return Ok(None);
+    };
+    let listed = new_members(first, request);
+    ensure!(
+        !listed.is_empty(),
+        "these members have an operator: run 'kubectl cairn promote'"
+    );
+    let absent = listed
+        .iter()
+        .find(|listed| site.clone().all(|status| status.member != listed.name));
+    if let Some(FirstMember { name, .. }) = absent {
+        bail!(
+            "member {name} may have a copy, and nothing was changed. Start it, and give its endpoint. If it is gone for \
+             good, name the others with --members. {}",
+            answers.errors.join("; ")
         );
     }
+
+    let resume = Change::Resume(abandoned.clone());
+    let restarted = restart_each(members, answers, &resume, resumes).await?;
+    eprintln!(
+        "Warning: no member had a copy, so they went back to the older data that they had set aside"
+    );
     Ok(restarted)
+}
+
+/// The members that a promotion would have.
+fn new_members<'a>(status: &'a SiteStatus, request: &'a Promote) -> &'a [FirstMember] {
+    if request.members.is_empty() {
+        &status.members
+    } else {
+        &request.members
+    }
 }
 
 /// Makes each superseded or fenced member a standby with its own data. Returns the statuses afterwards, if there was one.
@@ -249,11 +275,7 @@ async fn restart_superseded(
         .iter()
         .find(|(_, status)| status.role() == SiteRole::Fenced);
     if let Some((_, status)) = fenced {
-        let listed = if request.members.is_empty() {
-            &status.members
-        } else {
-            &request.members
-        };
+        let listed = new_members(status, request);
         let answers_as = |listed: &&FirstMember| {
             answers
                 .statuses

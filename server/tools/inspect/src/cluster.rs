@@ -488,7 +488,7 @@ impl Writable for Cluster {
         }
 
         let read_status = || {
-            self.call(SiteStatusRequest {}, |channel, request| async {
+            self.call(SiteStatusRequest::default(), |channel, request| async {
                 SiteClient::new(channel).status(request).await
             })
         };

@@ -57,7 +57,13 @@ fn site_that_has_rejoined_serves_its_kept_data_when_the_primary_is_lost() {
     let (east, _west) = rejoin_without_copy(folder.path(), with_log_apart, 3);
     assert_fails(&east.run(&abandon("1234")), "no member has a copy");
 
-    let outcome = east.run(&advised_promotion(&east));
+    let promotion = advised_promotion(&east);
+    assert_fails(
+        &east.client_of(1..3).run(&promotion),
+        "member east0 may have a copy",
+    );
+
+    let outcome = east.run(&promotion);
     assert!(
         outcome.code == 0 && outcome.errors.contains("older data"),
         "{outcome:?}"
@@ -213,7 +219,7 @@ fn fenced_site_passes_the_revisions_of_a_successor_that_is_a_standby_again() {
 }
 
 #[test]
-fn successor_that_refuses_the_login_is_not_gone() {
+fn fenced_site_finds_a_successor_that_refuses_its_login() {
     let folder = tempfile::tempdir().unwrap();
     let (mut east, mut west) = start_pair_with_password(folder.path(), "old");
     let (way_back, token) = demote_and_stop(&mut east, &west);
@@ -221,8 +227,8 @@ fn successor_that_refuses_the_login_is_not_gone() {
     enable_auth(&mut west, &mut Site::new(folder.path(), "east", 0), "new");
 
     east.servers[0].restart();
-    assert_fails(&east.run(&way_back), "the other site runs");
-    assert_eq!(east.statuses()[0]["role"], "fenced");
+    east.wait_for_all(|status| status["role"] == "standby");
+    assert_ne!(east.run(&way_back).code, 0);
 }
 
 #[test]
@@ -294,6 +300,98 @@ fn members_that_a_return_has_left_out_are_superseded() {
         wait_for_problem(&others, "other members of this site have become cluster");
         first.run_ok("put key value");
     }
+}
+
+/// East returns after west was promoted and lost, while only `east0` has run. The others are down.
+fn return_with_first_member(folder: &Path) -> Site {
+    let (mut east, mut west, _link) = start_cut_pair(folder);
+    let only_first = only_first_member(&east);
+    east.servers.iter_mut().for_each(Server::kill);
+    west.run_ok(&abandon(&cluster_id(&west)));
+    let lost = cluster_id(&west);
+    east.servers[0].relaunch();
+    let first = east.client_of(0..1);
+    first.wait_for_all(|status| status["role"] == "superseded");
+    west.servers[0].kill();
+    first.run_ok(&format!("{} {only_first}", abandon(&lost)));
+    east
+}
+
+#[test]
+fn members_that_have_missed_two_promotions_take_no_write() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut east = return_with_first_member(folder.path());
+    east.servers[1..].iter_mut().for_each(Server::relaunch);
+    let others = east.client_of(1..3);
+    let advice = "other members of this site have become cluster";
+    wait_for_problem(&others, advice);
+    others.wait_for_all(|status| status["role"] == "superseded");
+    assert_fails(&others.run("standby rejoin"), advice);
+}
+
+#[test]
+fn empty_members_form_no_primary_beside_a_promoted_one() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut east = return_with_first_member(folder.path());
+    for number in 1..3 {
+        fs::remove_dir_all(folder.path().join(format!("east{number}"))).unwrap();
+        east.servers[number].relaunch();
+    }
+    east.client_of(1..3)
+        .wait_for_all(|status| status["role"] == "standby");
+
+    // They could not ask at their start.
+    east.servers.iter_mut().for_each(Server::kill);
+    for number in 1..3 {
+        fs::remove_dir_all(folder.path().join(format!("east{number}"))).unwrap();
+    }
+    east.servers[1..].iter_mut().for_each(Server::relaunch);
+    east.client_of(1..3).wait_until_primary();
+    east.servers[0].relaunch();
+    east.client_of(1..3)
+        .wait_for_all(|status| status["role"] == "superseded");
+    east.client_of(0..1).run_ok("put key value");
+}
+
+#[test]
+fn member_that_has_missed_two_promotions_joins() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut east, mut west, link) = start_cut_pair(folder.path());
+    link.set_cut(false);
+    east.servers[2].kill();
+    let most = east.client_of(0..2);
+    wait_until("a switchover", || west.run("standby switchover").code == 0);
+    most.wait_until_following(&west, "journal");
+    west.servers[0].kill();
+    most.run_ok(&abandon(&cluster_id(&most)));
+
+    east.servers[2].relaunch();
+    let new_id = cluster_id(&most);
+    east.wait_for_all(|status| status["role"] == "primary" && status["clusterId"] == new_id);
+}
+
+#[test]
+fn old_primary_is_superseded_although_the_password_has_changed() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut east, mut west) = start_pair_with_password(folder.path(), "old");
+    east.servers[0].kill();
+    west.run_ok(&abandon(&cluster_id(&west)));
+    let lost = cluster_id(&west);
+    enable_auth(&mut west, &mut Site::new(folder.path(), "east", 0), "new");
+
+    // Without its own way to east, west cannot notify it.
+    west.servers[0].kill();
+    west.servers[0].add_flags(&["--cairn-remote=http://127.0.0.1:1"]);
+    west.servers[0].restart();
+    east.servers[0].relaunch();
+    east.wait_for_all(|status| status["role"] == "superseded");
+    for command in ["standby rejoin", &abandon(&lost)] {
+        assert_fails(&east.run(command), "Correct the credentials");
+    }
+
+    wipe(folder.path(), &mut east);
+    east.servers[0].relaunch();
+    east.wait_for_all(|status| status["role"] == "standby");
 }
 
 #[test]

@@ -380,10 +380,11 @@ impl Coordinator<'_> {
                 abort_up_to(&self.source, &self.followers, attempt).await?
             }
         };
-        ensure!(
-            remaining.is_empty(),
-            "the source has the alarms {remaining:?}"
-        );
+        match remaining.first() {
+            Some(Alarm::Fence(fence)) => bail!(fence.describe()),
+            Some(Alarm::Other(kind)) => bail!("the source has the alarm {kind}"),
+            None => {}
+        }
 
         let running = self.source.running_endpoints(STOPPED_AFTER).await;
         Ok(if running.len() < self.source.members.len() {
