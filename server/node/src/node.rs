@@ -352,6 +352,7 @@ impl Node {
         let look_for_successor = async {
             // The task that watches the other site reports an error.
             if !is_new {
+                shared.wait_applied(1).await;
                 let _ = tokio::join!(
                     site::look_for_successor(shared),
                     site::neighbours::look_for_successor(shared)

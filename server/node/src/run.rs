@@ -118,7 +118,7 @@ async fn run(
     datadir::role::match_record_to_data(config)?;
     if standby::is_empty_beside_primary(config, || site::peer_client(config)).await? {
         warn!("this member has no data, and the other site has: it begins as a standby");
-        config.site.begins_as_standby = true;
+        (config.site.begins_as_standby, config.join) = (true, false);
     }
     let role = prepare_role(config)?;
     let Some(migration) = follow::wait_until_promoted(config, &mut signals).await? else {

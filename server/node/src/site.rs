@@ -628,8 +628,16 @@ fn restart_as(shared: &Shared, record: &Record) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// A member that joins knows no ancestors before its snapshot. It would take one of them for its successor.
+fn has_state(shared: &Shared) -> bool {
+    shared.published.load().applied.index > 0
+}
+
 /// Asks the other site once whether it has replaced this cluster, and acts on that.
 pub(crate) async fn look_for_successor(shared: &Arc<Shared>) -> anyhow::Result<()> {
+    if !has_state(shared) {
+        return Ok(());
+    }
     let answers = shared.site.remote.ask().await;
     let others = || answers.statuses.iter().map(|(_, status)| status);
     for other in others() {

@@ -9,7 +9,7 @@ use proto::cairnpb::FirstMember;
 use succession::fork::{find_successor_beside, first_revision};
 use tokio::time::sleep;
 
-use super::{WATCH_INTERVAL, own_members, restart_as, status, supersede};
+use super::{WATCH_INTERVAL, has_state, own_members, restart_as, status, supersede};
 use crate::shared::Shared;
 
 /// The task of a primary's member that has a site name. It has its own, because a member that hangs makes it wait.
@@ -24,7 +24,10 @@ pub(crate) async fn watch(shared: Arc<Shared>) {
 
 /// Asks the members without a raft connection whether they have replaced this cluster, and acts on that.
 pub(crate) async fn look_for_successor(shared: &Shared) -> anyhow::Result<()> {
-    let Some(transport) = shared.transport().filter(|_| shared.site.has_name()) else {
+    let Some(transport) = shared
+        .transport()
+        .filter(|_| shared.site.has_name() && has_state(shared))
+    else {
         return Ok(());
     };
     let own_name = &shared.settings.name;

@@ -237,7 +237,7 @@ impl Standby {
             Some((_, Relation::Behind)) => Record::Clearing { keep_data, members },
             Some((fork, Relation::Ahead)) => {
                 return Err(anyhow!(
-                    "site {} was promoted at revision {}, and this copy has later writes. Save them, and run 'cairn standby rejoin'",
+                    "site {} was promoted at revision {}, and this copy may have later writes. Save them, and run 'cairn standby rejoin'",
                     fork.site,
                     fork.revision
                 )

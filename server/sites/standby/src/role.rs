@@ -27,7 +27,7 @@ use wal::{Metadata, OsVfs, Wal};
 
 use crate::{
     Remote,
-    check::ask_members,
+    check::ask_neighbours,
     log::{self, NO_IDS},
     standby::initial_cluster,
 };
@@ -84,8 +84,7 @@ pub async fn is_empty_beside_primary(
     config: &Config,
     peers: impl FnOnce() -> anyhow::Result<peer::Client>,
 ) -> anyhow::Result<bool> {
-    let has_other_start = config.site.begins_as_standby
-        || config.join
+    let has_other_start = (config.site.begins_as_standby && !config.join)
         || config.guard.is_some()
         || config.discovery.is_some();
     if config.site.name.is_empty()
@@ -95,6 +94,16 @@ pub async fn is_empty_beside_primary(
     {
         return Ok(false);
     }
+    let ask_neighbours = async || {
+        anyhow::Ok(ask_neighbours(&peers()?, &config.site.name, &initial_cluster(config)).await)
+    };
+    // A member that was once added to a primary keeps that flag, also when its site has become a standby.
+    if config.join {
+        let neighbours = ask_neighbours().await?;
+        let is_standby = |status: &SiteStatus| status.role() == SiteRole::Standby;
+        return Ok(!neighbours.is_empty() && neighbours.iter().all(is_standby));
+    }
+
     let remote = Remote::new(&config.site)?;
     let SiteStatuses {
         statuses,
@@ -110,13 +119,9 @@ pub async fn is_empty_beside_primary(
     }
 
     // The other site may be down or wiped, but the members beside this one know the role too.
-    let reports = ask_members(&peers()?, &config.site.name, &initial_cluster(config)).await;
     let has_changed_role =
         |status: &SiteStatus| status.role() == SiteRole::Standby || own_promotion(status).is_some();
-    let is_beside_data = reports
-        .iter()
-        .flatten()
-        .any(|report| has_changed_role(&report.status));
+    let is_beside_data = ask_neighbours().await?.iter().any(has_changed_role);
     Ok(is_beside_data || (statuses.is_empty() && remote.has_recent_heartbeat().await))
 }
 

@@ -98,6 +98,14 @@ impl Standby {
             .map(|kept| kept.abandons)
             .unwrap_or_default();
         status.obstacle = self.find_obstacle(&status).unwrap_or_default();
+        // The advice of a feed is wrong for a member that its own site has left behind.
+        let is_left_behind = self
+            .following()
+            .successor
+            .is_some_and(|fork| fork.site == status.site);
+        if is_left_behind && !status.problem.is_empty() {
+            status.problem = format!("{}. Its feed: {}", status.obstacle, status.problem);
+        }
         Ok(status)
     }
 

@@ -112,10 +112,17 @@ async fn change(
     answers: &SiteStatuses,
     change: Change,
 ) -> anyhow::Result<SiteChanged> {
+    let is_listed = |status: &SiteStatus| match &change {
+        Change::Promote(request) => request
+            .members
+            .iter()
+            .any(|member| member.name == status.member),
+        _ => false,
+    };
     let best = answers
         .statuses
         .iter()
-        .max_by_key(|(_, status)| (status.index, status.has_leader));
+        .max_by_key(|(_, status)| (is_listed(status), status.index, status.has_leader));
     let (member, _) = best.context("no member answers")?;
     let changed = members
         .with_call_timeout(CHANGE_TIMEOUT)
@@ -389,11 +396,14 @@ async fn rejoin(members: &Members, answers: &SiteStatuses, keep_data: bool) -> a
             member.endpoint
         );
     }
-    for (member, _) in answers
-        .statuses
-        .iter()
-        .filter(|(_, status)| status.index > 0)
-    {
+    for (member, status) in &answers.statuses {
+        if status.index == 0 {
+            print(&format!(
+                "{} has no copy yet, and keeps trying to load one.",
+                member.endpoint
+            ));
+            continue;
+        }
         let changed = members
             .change_site(member, Change::Rejoin(Rejoin { keep_data }))
             .await;

@@ -92,6 +92,28 @@ fn members_that_each_list_only_themselves_are_refused() {
 }
 
 #[test]
+fn empty_member_of_a_standby_may_have_the_state_existing() {
+    let folder = tempfile::tempdir().unwrap();
+    let (east, mut west) = start_pair(folder.path(), 2, &[], |member| member);
+    wipe(folder.path(), &mut west);
+    west.servers[0].add_flags(&["--initial-cluster-state=existing"]);
+    west.servers[0].relaunch();
+    west.wait_until_following(&east, "journal");
+}
+
+#[test]
+fn member_that_is_left_out_may_be_among_the_endpoints() {
+    let folder = tempfile::tempdir().unwrap();
+    let (_east, west) = start_pair(folder.path(), 2, &[], |member| member);
+    let url = west.statuses()[0]["members"][0]["peerUrls"][0].clone();
+    west.run_ok(&format!(
+        "standby switchover --members=west0={}",
+        url.as_str().unwrap()
+    ));
+    wait_for_problem(&west.client_of(1..2), "add it to that cluster");
+}
+
+#[test]
 fn file_that_a_restart_needs_is_missed_before_the_fence() {
     let folder = tempfile::tempdir().unwrap();
     let (east, west) = start_pair_with_password(folder.path(), "secret");

@@ -479,6 +479,35 @@ fn restore_with_the_id_of_its_ancestor_is_fenced_by_a_new_claim() {
 }
 
 #[test]
+fn member_that_joins_a_restore_does_not_take_an_ancestor_for_its_successor() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut east, west) = start_pair(folder.path(), 1, &[], |member| member);
+    for (standby, primary) in [(&west, &east), (&east, &west)] {
+        standby.wait_until_following(primary, "journal");
+        standby.run_ok("standby switchover");
+    }
+    west.wait_until_following(&east, "journal");
+    let first_url = east.statuses()[0]["members"][0]["peerUrls"][0].clone();
+    let line = back_up(folder.path(), &east);
+    restore(folder.path(), &mut east, &line, "etcd-cluster");
+    east.servers[0].restart();
+    wait_until("a rejoin", || west.run("standby rejoin").code == 0);
+    west.wait_until_following(&east, "journal");
+
+    let first = Member::new(Kind::Cairn, "east0").with_peer_url(first_url.as_str().unwrap());
+    let learner = Member::new(Kind::Cairn, "east1")
+        .with_flags(vec!["--cairn-site=east".to_owned(), west.remote_flag()]);
+    east.run_ok(&format!(
+        "member add east1 --learner --peer-urls={}",
+        learner.peer_url()
+    ));
+    let mut server = learner.launch(folder.path(), &[&first, &learner], "existing");
+    server.wait_ready();
+    assert!(!server.log().contains("has replaced this cluster"));
+    east.run_ok("put key value");
+}
+
+#[test]
 fn successor_of_a_restore_does_not_get_the_id_of_its_ancestor() {
     let folder = tempfile::tempdir().unwrap();
     let (mut east, mut west) = start_pair(folder.path(), 1, &[], |member| member);
