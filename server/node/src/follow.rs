@@ -14,6 +14,7 @@ use config::{Config, Follow, Url};
 use cutover::OPERATOR_HEADER;
 use datadir::role::{Migration, Record};
 use follower::{Follower, Start};
+use futures::FutureExt;
 use listen::Options;
 use process::{signals::ShutdownSignals, systemd};
 use tls::ExpectedName;
@@ -87,7 +88,17 @@ async fn follow(
 
     let local_address = addresses::local_address(config);
     let peers = peer::Client::new(tls.peer(), config.raft_write_timeout, local_address);
-    let follower = opened.insert(Follower::open(config, settings, peers)?);
+    let remote = Arc::new(standby::Remote::new(&config.site)?);
+    let ask_other_site = Box::new(move |cluster_id: String| {
+        let remote = Arc::clone(&remote);
+        let ask = async move {
+            let (forks, archived) =
+                tokio::join!(remote.ask_for_successors(&cluster_id), remote.ask_archive());
+            [forks, archived.unwrap_or_default().forks].concat()
+        };
+        ask.boxed()
+    });
+    let follower = opened.insert(Follower::open(config, settings, peers, ask_other_site)?);
     let waiting = StartupRouter::new();
     waiting.set_wait_reason("the member follows an etcd until the cut-over");
     startup_router.forward_to(follower.metrics_routes().fallback_service(waiting.router()));

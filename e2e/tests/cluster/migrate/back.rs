@@ -151,6 +151,54 @@ fn second_migration_neither_serves_old_data_nor_meets_an_old_successor() {
 }
 
 #[test]
+fn migration_after_a_rehearsal_with_a_standby_needs_a_new_token() {
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    let [east, mut west] = ["east", "west"].map(|name| Site::new(folder, name, 1));
+    let mut old = Server::start_cluster(folder, &[Member::new(Kind::Etcd, "etcd")]);
+    let follower = Member::new(Kind::Cairn, "east0")
+        .with_client_url(&east.urls[0])
+        .with_flags(vec!["--cairn-site=east".to_owned(), west.remote_flag()]);
+    let mut migration = Migration::start(folder, &old, vec![follower]);
+    migration.wait_until_following();
+    migration.cut_over(&old);
+    west.launch_standby(&[east.remote_flag()]);
+    for (standby, primary) in [(&west, &east), (&east, &west)] {
+        standby.wait_until_following(primary, "journal");
+        standby.run_ok("standby switchover");
+    }
+    west.wait_until_following(&east, "journal");
+
+    migration.new[0].kill();
+    fs::remove_dir_all(folder.join("east0")).unwrap();
+    old[0].kill();
+    old[0].relaunch();
+    let from = format!("--from={}", old[0].url());
+    wait_until("an abort", || {
+        e2e::migration::migrate(&["abort", "--force", &from]).code == 0
+    });
+    let put = ["put", "key", "real", "--endpoints", old[0].url()];
+    assert_eq!(run_subcommand(&program(Kind::Cairn), &put).0, Some(0));
+    migration.new[0].relaunch();
+    let advice = "a new --initial-cluster-token";
+    wait_until(advice, || {
+        migration.run("status", &[]).errors.contains(advice)
+    });
+    let outcome = migration.run("cutover", &["--stop-command=true"]);
+    assert_fails(&outcome, advice);
+    assert!(!outcome.output.contains("Pausing"), "{outcome:?}");
+
+    migration.new[0].kill();
+    migration.new[0].add_flags(&["--initial-cluster-token=real"]);
+    migration.new[0].relaunch();
+    migration.wait_until_following();
+    migration.cut_over(&old);
+    wait_until("a rejoin", || west.run("standby rejoin").code == 0);
+    west.wait_until_following(&east, "journal");
+    assert_eq!(east.run_ok("get key"), "key\nreal\n");
+}
+
+#[test]
 fn repeated_cutover_warns_of_a_source_that_takes_writes_again() {
     let mut source = Source::start(Kind::Etcd, 1, &[]);
     let follower = Member::new(Kind::Cairn, "new");

@@ -214,9 +214,13 @@ fn users_and_leases_survive_a_switchover_with_tls() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "runs an earlier release: make full SHARD=releases"]
 async fn released_sites_are_upgraded_under_load_and_switched_over() {
-    for release in [previous::BEFORE_HISTORIES, previous::newest()] {
-        upgrade_and_switch_over(release).await;
-    }
+    upgrade_and_switch_over(previous::newest()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs an earlier release: make full SHARD=releases"]
+async fn sites_without_histories_are_upgraded_under_load_and_switched_over() {
+    upgrade_and_switch_over(previous::BEFORE_HISTORIES).await;
 }
 
 async fn upgrade_and_switch_over(release: previous::Release) {

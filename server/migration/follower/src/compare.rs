@@ -73,6 +73,7 @@ impl Follower {
         let is_attempt_open = status.vote.phase == Phase::Prepared;
         if status.compared_revision.is_none() || (is_attempt_open && !status.is_prepared) {
             self.check_source_for_operator().await?;
+            self.check_other_site().await?;
         }
         let voter = self.choose_voter().await?;
         let is_verify_requested = self.progress.lock().is_verify_requested;

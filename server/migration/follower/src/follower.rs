@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use client::Members;
 use config::{Config, Follow};
 use cutover::{Activity, ClusterId, Clusters, Status, Vote};
@@ -11,9 +11,12 @@ use datadir::{
     role::{Migration, Record},
     with_password,
 };
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use process::format_error;
+use proto::cairnpb::{Fork, SiteStatus};
 use snapshot::{InitialCluster, InitialMember};
+use succession::fork::find_successor;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
@@ -76,6 +79,9 @@ pub(crate) struct Progress {
     pub unflushed_bytes: usize,
 }
 
+/// Asks the other site of this member for the promotions that have replaced the cluster with an ID.
+pub type AskOtherSite = Box<dyn Fn(String) -> BoxFuture<'static, Vec<Fork>> + Send + Sync>;
+
 /// A member that copies a source.
 pub struct Follower {
     pub(crate) config: Config,
@@ -84,6 +90,7 @@ pub struct Follower {
     /// The same with the members that the flags do not name.
     pub(crate) whole_source: Mutex<Source>,
     pub(crate) peers: peer::Client,
+    ask_other_site: AskOtherSite,
     pub(crate) replica: SharedReplica,
     pub(crate) progress: Mutex<Progress>,
     /// The revision of the copy; 0 without one.
@@ -139,6 +146,7 @@ impl Follower {
         config: &Config,
         follow: &Follow,
         peers: peer::Client,
+        ask_other_site: AskOtherSite,
     ) -> anyhow::Result<Arc<Self>> {
         ensure!(
             config.discovery.is_none() && !config.force_new_cluster && !config.join,
@@ -166,6 +174,7 @@ impl Follower {
             whole_source: Mutex::new(source.clone()),
             source,
             peers,
+            ask_other_site,
             replica: SharedReplica::default(),
             progress: Mutex::new(progress),
             revision: watch::Sender::new(0),
@@ -314,6 +323,34 @@ impl Follower {
             progress.status.clusters = Some(clusters);
         }
         Ok(voter)
+    }
+
+    /// A second migration with the same flags gets the ID of the first. A successor of that would fence it at once.
+    pub(crate) async fn check_other_site(&self) -> Result<(), Interruption> {
+        let Some(clusters) = self.status().clusters else {
+            return Ok(());
+        };
+        let cluster_id = clusters.target.to_string();
+        let known = (self.ask_other_site)(cluster_id.clone()).await;
+        let forks = self
+            .replica
+            .with(|replica| Ok(state::site::forks(&replica.view())?))
+            .await?;
+        let own = SiteStatus {
+            cluster_id,
+            forks,
+            ..SiteStatus::default()
+        };
+        match find_successor(&own, &known) {
+            Some(fork) => Err(anyhow!(
+                "site {} has replaced an earlier cluster with the ID {}, and would fence this one. If its data is only \
+                 that of a rehearsal, restart all followers with a new --initial-cluster-token",
+                fork.site,
+                fork.source
+            )
+            .into()),
+            None => Ok(()),
+        }
     }
 
     /// The cluster that replaces `source`. Its IDs differ from those of a cluster that the same flags would bootstrap,

@@ -8,7 +8,7 @@ use std::{
 
 use process::format_error;
 use proto::cairnpb::SiteStatus;
-use standby::is_recent;
+use standby::{SILENCE, is_recent};
 use succession::fork::{find_successor, yield_to};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -18,8 +18,6 @@ use crate::shared::Shared;
 /// The time between two looks at the archive, whose requests are billed: at most, and beside a second primary.
 const MAX_INTERVAL: Duration = Duration::from_secs(20);
 const RIVAL_INTERVAL: Duration = Duration::from_secs(3);
-/// A running archiver writes two heartbeats in this time.
-const SILENCE: Duration = Duration::from_secs(12);
 
 /// The task of a member with an archive of the other site.
 pub(crate) async fn watch(shared: Arc<Shared>) {

@@ -28,6 +28,8 @@ const ARCHIVE_INTERVAL: Duration = Duration::from_secs(600);
 const MAX_ARCHIVE_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// The same for the files that a restart reads.
 const RESTART_INTERVAL: Duration = Duration::from_secs(5);
+/// An idle primary and its archiver show far more often that they run.
+const MAX_SILENCE: Duration = Duration::from_secs(60);
 /// A store with less room below its quota counts as full.
 const MIN_FREE_BYTES: i64 = 4096;
 /// A forced promotion skips far more revisions, so a smaller lead of the other site needs no record.
@@ -67,7 +69,13 @@ impl Standby {
         });
         let lacks_hash =
             status.feed == JOURNAL && status.delay_millis == 0 && status.compared_revision == 0;
+        // The lag of a delayed member would show a dead feed only after the delay.
+        let is_silent = status.delay_millis > 0
+            && self.started_at.elapsed() > MAX_SILENCE
+            && !self.has_contact(MAX_SILENCE);
+        let silence = "its feed has been silent for a minute. Check the primary and its archiver";
         replaced
+            .or_else(|| is_silent.then(|| silence.to_owned()))
             .or_else(|| self.find_refusal())
             .or_else(|| find_migration_fence(&self.host.state()))
             .or(checks.restart_failure)

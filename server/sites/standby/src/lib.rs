@@ -34,7 +34,7 @@ mod times;
 pub use check::{ask_neighbours, find_full_quota};
 pub use hold::{REPORT_PATH, announce, announcement_router};
 pub use log::Log;
-pub use remote::{Remote, is_recent};
+pub use remote::{Remote, SILENCE, is_recent};
 pub use role::{Role, is_empty_beside_primary, prepare};
 pub use standby::{Host, Standby};
 pub use status::{describe, describe_with_digest, find_migration_fence};

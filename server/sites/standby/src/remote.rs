@@ -17,7 +17,10 @@ use succession::{
     fork::find_successor,
     history::{ids, is_same},
 };
-use tokio::{sync::OnceCell, time::timeout};
+use tokio::{
+    sync::OnceCell,
+    time::{sleep, timeout},
+};
 
 /// The timeout of a question to the other site. A forced promotion waits for it when that site is gone.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,6 +28,9 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// An archiver whose heartbeat is younger counts as running.
 const RECENT_MILLIS: i64 = 60_000;
+/// A running archiver writes two heartbeats in this time.
+pub const SILENCE: Duration = Duration::from_secs(12);
+const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of histories among which the current one is looked for, the newest first.
 const MAX_COMPARED_HISTORIES: usize = 4;
 pub(crate) const WITHOUT_CLAIM_HINT: &str =
@@ -221,6 +227,25 @@ impl Remote {
         })
     }
 
+    /// The primary that shows a sign of life in the other site's archive. That site may have died after its last heartbeat.
+    async fn wait_for_heartbeat(&self) -> Option<SiteStatus> {
+        let first = self.ask_archive().await?;
+        let age = u64::try_from(crate::now().saturating_sub(first.current_at)).unwrap_or_default();
+        let next = async {
+            loop {
+                sleep(HEARTBEAT_POLL_INTERVAL).await;
+                if let Some(other) = self.ask_archive().await
+                    && other.current_at > first.current_at
+                {
+                    return other;
+                }
+            }
+        };
+        timeout(SILENCE.checked_sub(Duration::from_millis(age))?, next)
+            .await
+            .ok()
+    }
+
     /// Whether the other site's archiver has run within the last minute, by the clocks of both.
     pub(crate) async fn has_recent_heartbeat(&self) -> bool {
         self.current_history()
@@ -271,6 +296,16 @@ impl Remote {
     ) -> anyhow::Result<()> {
         let answers = self.ask().await;
         check_not_serving(&answers, "Run 'cairn standby rejoin' here")?;
+        if answers.statuses.is_empty()
+            && let Some(other) = self.wait_for_heartbeat().await
+        {
+            ensure!(
+                other.site == own.site,
+                "site {} serves, as its archive shows, and all its writes would be lost. Run 'cairn standby rejoin' here, \
+                 or stop that site first",
+                other.site
+            );
+        }
         if own.successor.is_some() {
             check_no_later_copy(&answers, &successor.cluster_id)?;
         } else {
@@ -336,9 +371,11 @@ fn check_no_later_copy(answers: &SiteStatuses, successor: &str) -> anyhow::Resul
         ensure!(
             status.role() != SiteRole::Standby
                 || !status.forks.iter().any(|fork| fork.cluster_id == successor),
-            "site {} is a standby with later data. Run 'cairn standby promote --abandon {}' there, and then 'cairn \
-             standby rejoin' here",
+            "site {} is a standby with the data of the successor, at revision {}. To keep that, run 'cairn standby \
+             promote --abandon {}' there, and then 'cairn standby rejoin' here. To keep the data here instead, stop that \
+             site, and run 'cairn standby promote --abandon {successor}' here",
             status.site,
+            status.revision,
             status.cluster_id
         );
     }

@@ -540,6 +540,37 @@ fn successor_of_a_restore_does_not_get_the_id_of_its_ancestor() {
 
 #[test]
 #[ignore = "it waits for heartbeats: make full SHARD=standby"]
+fn successor_whose_archive_is_alive_is_not_gone() {
+    let folder = tempfile::tempdir().unwrap();
+    let (east, mut west, _east_archiver) = start_archive_pair(folder.path(), &[]);
+    west.run_ok(&abandon(&cluster_id(&west)));
+    west.run_ok(&format!("backup now --archive={}", west.archive()));
+    let _west_archiver = west.start_archiver();
+    east.wait_for_all(|status| status["role"] == "superseded");
+    let successor = cluster_id(&west);
+    let heartbeats = format!("{}/v1/sites/{successor}.heartbeats", west.archive());
+    wait_until("a heartbeat", || Path::new(&heartbeats).exists());
+
+    assert_fails(&east.run(&abandon(&successor)), "as its archive shows");
+    west.servers[0].kill();
+    wait_until("the return", || east.run(&abandon(&successor)).code == 0);
+}
+
+#[test]
+#[ignore = "it waits for a minute: make full SHARD=standby"]
+fn delayed_standby_reports_an_archive_that_has_stopped() {
+    let folder = tempfile::tempdir().unwrap();
+    let delay = ["--cairn-standby-delay=1h".to_owned()];
+    let (east, west, archiver) = start_archive_pair(folder.path(), &delay);
+    drop(archiver);
+    std::thread::sleep(Duration::from_secs(55));
+    wait_for_problem(&west, "silent for a minute");
+    let _archiver = east.start_archiver();
+    wait_until_green(&west);
+}
+
+#[test]
+#[ignore = "it waits for heartbeats: make full SHARD=standby"]
 fn heartbeat_of_a_primary_on_an_old_disk_proves_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let (mut east, mut west, _archiver) = start_archive_pair(folder.path(), &[]);
