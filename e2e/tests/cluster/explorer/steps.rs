@@ -11,7 +11,7 @@ use super::{
     clients::ADMIN,
     laws::{Verdict, Violation, require},
     plan::{
-        Part::{All, First},
+        Part::{self, All, First},
         Place::{self, East, Etcd, West},
         Setting, Step, Stop, Task,
     },
@@ -309,7 +309,24 @@ impl World {
         let mut next = 0;
         while let Some(&(task, place)) = remedies.get(next) {
             next += 1;
-            let report = self.run(task, place, All, None)?;
+            let mut report = self.run(task, place, All, None)?;
+            if report
+                .text
+                .contains("Name those with the right data in --members")
+            {
+                let has_data = |part: &Part| {
+                    let mut members = self.select(place, *part).into_iter();
+                    members.all(|index| self.members[index].data.contains(&first.number))
+                };
+                if let Some(part) = [Part::Others, First].into_iter().find(has_data) {
+                    report = self.run(Task::AbandonWithMembers, place, part, None)?;
+                }
+            }
+            // No write of the first bootstrap is accepted, so that site serves other data.
+            if report.text.contains("or stop that site first") {
+                self.kill(place.other(), All);
+                report = self.run(task, place, All, None)?;
+            }
             let disarms = report.text.contains("run 'cairn alarm disarm'");
             if disarms {
                 self.cairn(&format!(

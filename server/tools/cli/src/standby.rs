@@ -263,7 +263,7 @@ async fn restart_superseded(
     let is_abandoned =
         |(_, status): &&(Member, SiteStatus)| find_abandoned(status, request).is_some();
     let returning: Vec<_> = answers.statuses.iter().filter(is_abandoned).collect();
-    // Members that have rejoined have the successor's writes. Their promotion comes first.
+    // Members that have rejoined have the successor's writes. If they are enough, the others can join later.
     let has_newer_copy = answers
         .statuses
         .iter()
@@ -273,7 +273,14 @@ async fn restart_superseded(
                 .all(|(_, own)| own.cluster_id != status.cluster_id)
         })
         .any(|(_, status)| follows_promoted_cluster(status));
-    if returning.is_empty() || has_newer_copy {
+    let are_enough = |(_, own): &&(Member, SiteStatus)| {
+        let standbys = answers
+            .statuses
+            .iter()
+            .filter(|(_, status)| status.role() == SiteRole::Standby);
+        standbys.count() >= majority(new_members(own, request).len())
+    };
+    if returning.is_empty() || (has_newer_copy && returning.iter().all(are_enough)) {
         return Ok(None);
     }
 

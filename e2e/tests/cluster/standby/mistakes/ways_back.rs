@@ -75,6 +75,26 @@ fn site_that_has_rejoined_serves_its_kept_data_when_the_primary_is_lost() {
 }
 
 #[test]
+fn only_member_that_has_rejoined_gives_its_copy_to_the_site() {
+    let folder = tempfile::tempdir().unwrap();
+    let (east, mut west, link) = start_cut_pair(folder.path());
+    west.run_ok(&abandon(&cluster_id(&west)));
+    link.set_cut(false);
+    west.run_ok("put key west");
+    east.wait_for_all(|status| status["role"] == "superseded");
+    let first = east.client_of(0..1);
+    first.run_ok("standby rejoin");
+    first.wait_until_following(&west, "journal");
+    let lost = cluster_id(&west);
+    west.servers[0].kill();
+
+    east.run_ok(&abandon(&lost));
+    east.wait_for_all(|status| status["role"] == "primary" && status["hasLeader"] == true);
+    assert_eq!(east.client_of(2..3).run_ok("get key"), "key\nwest\n");
+    assert!(folder.path().join("east2/member.superseded").exists());
+}
+
+#[test]
 fn kept_data_is_not_resumed_beside_a_primary() {
     let folder = tempfile::tempdir().unwrap();
     let (mut east, mut west) = rejoin_without_copy(folder.path(), |member| member, 1);
