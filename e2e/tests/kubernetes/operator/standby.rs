@@ -291,19 +291,25 @@ impl Fixture {
     /// West is left as if east and its archive had been lost before the rejoin had a copy.
     fn return_to_kept_data(&self) {
         let lost_id = text(&self.status("db")["clusterID"]);
+        self.run_ok(
+            r#"kubectl -n west patch etcd db --type=merge --patch '{"spec":{"replication":{"source":{"archive":null}}}}'"#,
+        );
+        let is_updated = || {
+            let objects =
+                self.run_ok("kubectl -n west get statefulsets -o jsonpath={.items[*].spec}");
+            Ok((!objects.contains("remote-archive")).then_some(()))
+        };
+        self.k8s
+            .wait_for("members without the archive", TIMEOUT, is_updated)
+            .unwrap();
         self.hibernate_site(WEST, true);
         self.hibernate_site(NS, true);
         let volumes = self.run_ok(
             r#"kubectl get pv -o jsonpath='{range .items[?(@.spec.claimRef.namespace=="west")]}{.spec.local.path} {end}'"#,
         );
         for volume in volumes.split_whitespace() {
-            self.run_ok(&format!(
-                "find {volume} -maxdepth 2 -name member -prune -exec rm -r {{}} +"
-            ));
+            self.run_ok(&format!("rm -r {volume}/data/member"));
         }
-        self.run_ok(
-            r#"kubectl -n west patch etcd db --type=merge --patch '{"spec":{"replication":{"source":{"archive":null}}}}'"#,
-        );
         self.hibernate_site(WEST, false);
         let advice = format!("promote --abandon {lost_id}");
         let is_advised = || {
