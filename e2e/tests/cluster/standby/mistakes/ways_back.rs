@@ -78,12 +78,13 @@ fn site_that_has_rejoined_serves_its_kept_data_when_the_primary_is_lost() {
 fn only_member_that_has_rejoined_gives_its_copy_to_the_site() {
     let folder = tempfile::tempdir().unwrap();
     let (east, mut west, link) = start_cut_pair(folder.path());
+    east.run_ok("put key east");
     west.run_ok(&abandon(&cluster_id(&west)));
     link.set_cut(false);
     west.run_ok("put key west");
     east.wait_for_all(|status| status["role"] == "superseded");
     let first = east.client_of(0..1);
-    first.run_ok("standby rejoin");
+    wait_until("a rejoin", || first.run("standby rejoin").code == 0);
     first.wait_until_following(&west, "journal");
     let lost = cluster_id(&west);
     west.servers[0].kill();
@@ -562,8 +563,11 @@ fn successor_of_a_restore_does_not_get_the_id_of_its_ancestor() {
 #[ignore = "it waits for heartbeats: make full SHARD=standby"]
 fn successor_whose_archive_is_alive_is_not_gone() {
     let folder = tempfile::tempdir().unwrap();
-    let (east, mut west, _east_archiver) = start_archive_pair(folder.path(), &[]);
+    let (east, mut west, east_archiver) = start_archive_pair(folder.path(), &[]);
+    drop(east_archiver);
+    east.run_ok("put key lost");
     west.run_ok(&abandon(&cluster_id(&west)));
+    let _east_archiver = east.start_archiver();
     west.run_ok(&format!("backup now --archive={}", west.archive()));
     let _west_archiver = west.start_archiver();
     east.wait_for_all(|status| status["role"] == "superseded");
@@ -571,7 +575,12 @@ fn successor_whose_archive_is_alive_is_not_gone() {
     let heartbeats = format!("{}/v1/sites/{successor}.heartbeats", west.archive());
     wait_until("a heartbeat", || Path::new(&heartbeats).exists());
 
-    assert_fails(&east.run(&abandon(&successor)), "as its archive shows");
+    // The member may still be restarting.
+    wait_until("a refusal", || {
+        let outcome = east.run(&abandon(&successor));
+        assert_ne!(outcome.code, 0);
+        outcome.errors.contains("as its archive shows")
+    });
     west.servers[0].kill();
     wait_until("the return", || east.run(&abandon(&successor)).code == 0);
 }
