@@ -5,5 +5,6 @@ pub(crate) mod auth_clusters;
 pub(crate) mod hostile;
 pub(crate) mod oidc;
 pub(crate) mod policy;
+pub(crate) mod sites;
 pub(crate) mod tls;
 pub(crate) mod tokens;
