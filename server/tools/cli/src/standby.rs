@@ -224,7 +224,7 @@ async fn resume_kept_data(
     let listed = new_members(first, request);
     ensure!(
         !listed.is_empty(),
-        "these members have an operator: run 'kubectl cairn promote'"
+        "these members have an operator, and no list of their own. Name them all with --members"
     );
     let absent = listed
         .iter()
