@@ -76,14 +76,14 @@ pub(super) async fn run(settings: &Cutover) -> anyhow::Result<()> {
     let (attempt, is_new) = match plan(&answers.peers(), alarms.is_some()) {
         Plan::Finish(attempt) => (attempt, false),
         Plan::Begin(attempt) => {
+            if let Some(split) = &coordinator.followers.split {
+                bail!("nothing was changed: {split}");
+            }
             let is_fenced =
                 alarms.is_some_and(|alarms| has_fence_for(&alarms, coordinator.clusters));
             if is_fenced || answers.statuses().any(|status| status.vote.is_holding()) {
                 print("Aborting an earlier cut-over");
                 abort_up_to(&coordinator.source, &coordinator.followers, attempt - 1).await?;
-            }
-            if let Some(split) = &coordinator.followers.split {
-                bail!("nothing was changed: {split}");
             }
             answers
                 .require_all()
