@@ -5,6 +5,7 @@ use planner::{
     etcd::{Alarm, StatusReport},
     observed::Observed,
 };
+use proto::errors::NO_COPY;
 
 use crate::etcd::Etcd;
 
@@ -84,10 +85,13 @@ pub(super) async fn query_cluster<E: Etcd>(
 /// Asks the members that have responded for the role of their site.
 async fn fetch_sites<E: Etcd>(etcd: &E, observed: &mut Observed) {
     let has_responded = |number: &i64| {
-        observed
-            .members
-            .get(number)
-            .is_some_and(|member| matches!(member.response, Some(Ok(_))))
+        let member = observed.members.get(number);
+        match member.and_then(|member| member.response.as_ref()) {
+            Some(Ok(_)) => true,
+            // A standby without a copy refuses etcd's calls. Only its site's status says why it has none.
+            Some(Err(error)) => error.contains(NO_COPY),
+            None => false,
+        }
     };
     let requests = observed
         .callable_members()

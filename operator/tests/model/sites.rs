@@ -77,6 +77,11 @@ fn rejoin(world: &mut World) {
     });
 }
 
+fn rejoin_slowly(world: &mut World) {
+    world.sites.is_remote_slow = true;
+    rejoin(world);
+}
+
 /// Scenarios whose last step changes the role.
 fn changes() -> Vec<(&'static str, Scenario)> {
     let primary = || create(DesiredRole::Primary).then_wait_for(Expect::Ready);
@@ -102,6 +107,19 @@ fn changes() -> Vec<(&'static str, Scenario)> {
         (
             "return",
             vec![primary(), SUPERSEDE, settle(), serve(abandon_other_site)],
+        ),
+        (
+            "return during a rejoin",
+            vec![
+                primary(),
+                SUPERSEDE,
+                settle(),
+                Action::ChangeWorld(rejoin_slowly).then_wait_for(Expect::Predicate(|world| {
+                    has_role(world, SiteRole::Standby)
+                })),
+                settle(),
+                serve(abandon_other_site),
+            ],
         ),
     ]
 }

@@ -21,7 +21,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use proto::cairnpb::{
     FirstMember, Fork, Promote, Rejoin, SiteStatus, Unfence, promote::Way, site_change::Change,
 };
-use succession::{Fence, Token, fork::follows_promoted_cluster};
+use succession::{
+    Fence, Token,
+    fork::{follows_promoted_cluster, needs_kept_data},
+};
 
 use super::{
     EtcdStep, Facts, RecordStep, Step, Verdict, VolumeStep, backup::maintain_backups,
@@ -130,6 +133,12 @@ pub(super) fn record_role(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
                 observed_at: Time(observed.now),
             });
         }
+    } else if let Some(site) = observed
+        .sites
+        .values()
+        .find(|site| !site.kept_for.is_empty())
+    {
+        replication.followed_cluster_id = Some(site.kept_for.clone());
     }
 }
 
@@ -198,12 +207,13 @@ pub(super) fn adopt_promoted_cluster(facts: &Facts<'_>) -> Option<Verdict> {
 pub(super) fn keep_role(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
     let spec = facts.observed.spec.replication.as_deref();
     let role = facts.observed.site_role();
+    let resumption = spec.and_then(|spec| resume_kept_data(facts, spec));
     let verdict = match (role, spec) {
         (SiteRole::Primary, _) => return demote(facts, spec?, status),
         (SiteRole::Fenced, _) => await_successor(facts, spec, status),
-        (SiteRole::Superseded, _) => rejoin_or_return(facts, spec),
+        (SiteRole::Superseded, _) => resumption.unwrap_or_else(|| rejoin_or_return(facts, spec)),
         (SiteRole::Standby, Some(spec)) if spec.role == DesiredRole::Primary => {
-            promote(facts, spec)
+            resumption.unwrap_or_else(|| promote(facts, spec))
         }
         (SiteRole::Standby, Some(_)) => members::report(facts),
         (SiteRole::Standby, None) => {
@@ -434,6 +444,37 @@ fn rejoin_or_return(facts: &Facts<'_>, spec: Option<&Replication>) -> Verdict {
         step: next_step(None).unwrap_or(Step::Rest),
         ..Verdict::stalled("Superseded", message)
     }
+}
+
+/// If the primary is lost during a rejoin, the members first go back to the data that they have set aside.
+fn resume_kept_data(facts: &Facts<'_>, spec: &Replication) -> Option<Verdict> {
+    let promotion = spec
+        .promotion
+        .as_ref()
+        .filter(|_| spec.role == DesiredRole::Primary)?;
+    let abandoned = promotion.abandon_cluster.as_ref()?;
+    let sites = &facts.observed.sites;
+    let (number, _) = sites
+        .iter()
+        .find(|(_, own)| needs_kept_data(own, sites.values(), abandoned))?;
+    let mut members = facts.observed.members.keys();
+    if let Some(absent) =
+        members.find(|number| facts.has_objects(**number) && !sites.contains_key(number))
+    {
+        let message = format!(
+            "{} may have a copy, and does not answer. If its volume is lost, replace it",
+            facts.observed.names.member(*absent)
+        );
+        return Some(Verdict::working(Step::Wait, "Promoting", message));
+    }
+    Some(Verdict {
+        stalled: refusal(facts, site::Step::PROMOTE, "PromotionRefused"),
+        ..Verdict::working(
+            ask(facts, *number, Change::Resume(abandoned.clone())).unwrap_or(Step::Wait),
+            "Promoting",
+            "no member has a copy, so they go back to the older data that they have set aside",
+        )
+    })
 }
 
 /// Asks the member with the newest copy to lead the promotion.

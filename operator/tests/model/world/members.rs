@@ -10,7 +10,10 @@ use planner::{
     etcd::{Alarm, AlarmKind, Entry, Hash, Hashes, Member, StatusReport},
     pki::PresentedCertificates,
 };
-use proto::cairnpb::{SiteStatus, site_change::Change};
+use proto::{
+    cairnpb::{SiteStatus, site_change::Change},
+    errors::NO_COPY,
+};
 use serde_json::Value;
 use tokio::time::sleep;
 
@@ -229,6 +232,9 @@ impl Etcd for ModelEtcd {
                 .get(address)
                 .is_some_and(|process| process.is_standby && !process.is_partitioned)
             {
+                if world.site_status(address)?.index == 0 {
+                    return Err(NO_COPY.to_owned());
+                }
                 return Ok(StatusReport {
                     version: "3.7.3".to_owned(),
                     ..StatusReport::default()

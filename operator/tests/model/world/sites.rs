@@ -21,6 +21,8 @@ pub struct Sites {
     /// The other site's cluster, while that is the primary.
     pub remote: Option<SiteStatus>,
     pub is_remote_lost: bool,
+    /// Whether no download of a copy ends.
+    pub is_remote_slow: bool,
     /// All promotions, the oldest first.
     promotions: Vec<Fork>,
     /// The promotions that led to each cluster of this site.
@@ -29,6 +31,8 @@ pub struct Sites {
     fences: BTreeMap<u64, bool>,
     /// The members that are a standby or superseded, by the UID of their PVC.
     roles: BTreeMap<String, SiteStatus>,
+    /// What a rejoin has set aside on each PVC: the role, and the IDs of cluster and member.
+    kept: BTreeMap<String, (SiteStatus, Option<(u64, u64)>)>,
 }
 
 /// A running server.
@@ -183,6 +187,11 @@ impl World {
         let own = &server.status;
         let has_remote = self.sites.reachable_remote().is_some();
         match (change, own.role()) {
+            (Change::Resume(id), SiteRole::Standby) if id == own.kept_for && !has_remote => {
+                let (status, data) = self.sites.kept.remove(&server.pvc_uid).unwrap();
+                self.disks.get_mut(&server.pvc_uid).unwrap().data = data;
+                self.restart_as(&server, status);
+            }
             (Change::Promote(request), SiteRole::Standby) => {
                 self.promote_standby(&server, request)?
             }
@@ -206,7 +215,16 @@ impl World {
                         "a rejoin deletes writes that no other site has".to_owned(),
                     );
                 }
-                self.restart_as(&server, empty_standby());
+                let kept = (own.clone(), self.disks[&server.pvc_uid].data);
+                self.sites.kept.insert(server.pvc_uid.clone(), kept);
+                let kept_for = own.successor.clone().unwrap().cluster_id;
+                self.restart_as(
+                    &server,
+                    SiteStatus {
+                        kept_for,
+                        ..empty_standby()
+                    },
+                );
             }
             (Change::Supersede(fork), SiteRole::Primary | SiteRole::Fenced) => {
                 self.supersede(&server, fork)
@@ -332,7 +350,7 @@ impl World {
             ..empty_standby()
         };
         match server.status.role() {
-            SiteRole::Standby if server.status.index == 0 => {
+            SiteRole::Standby if server.status.index == 0 && !self.sites.is_remote_slow => {
                 _ = self.sites.roles.insert(server.pvc_uid.clone(), copy)
             }
             SiteRole::Fenced if successor.is_some() => self.restart_as(server, copy),
