@@ -30,7 +30,7 @@ use standby::{Remote, Role, Standby, find_full_quota, find_migration_fence};
 use state::Error;
 use succession::{
     Fence, Token,
-    fork::{Relation, find_abandoned, find_successor, has_missed, relate, yield_to},
+    fork::{Relation, descends_from, find_abandoned, find_successor, has_missed, relate, yield_to},
     text::describe_own_successor,
 };
 use tokio::time::{sleep, timeout};
@@ -307,11 +307,14 @@ pub(crate) async fn change(shared: Arc<Shared>, change: Change) -> anyhow::Resul
                 .remote
                 .check_rejoin(&successor.cluster_id, SiteRole::Superseded)
                 .await;
-            ensure!(
-                checked.is_ok() || successor.site != shared.site.config.site.name,
-                describe_own_successor(successor)
-            );
-            checked?;
+            // Without a primary, the promotion of a neighbour's copy gives it the data.
+            if checked.is_err() && neighbours::find_copy(&shared, successor).await.is_none() {
+                ensure!(
+                    successor.site != shared.site.config.site.name,
+                    describe_own_successor(successor)
+                );
+                checked?;
+            }
             let (keep_data, members) = (request.keep_data, own_members(&shared));
             restart_as(&shared, &Record::Clearing { keep_data, members })?;
         }
@@ -351,6 +354,16 @@ async fn prepare_return(
         .remote
         .check_return(own, successor, without_claim)
         .await?;
+    // A neighbour that has just returned has the forks of this member, and no copy.
+    if !descends_from(own, successor)
+        && let Some(name) = neighbours::find_copy(shared, successor).await
+    {
+        bail!(
+            "member {name} has a newer copy, of site {}, which lacks the lost writes of this member. Save those, run \
+             'cairn standby rejoin' here, and repeat this command. To serve the older data instead, stop {name} first",
+            successor.site
+        );
+    }
 
     // Only the engine is kept. The last entries of the log may need an election to count as committed.
     wait_for_replay(shared).await;

@@ -322,6 +322,14 @@ impl World {
                     report = self.run(Task::AbandonWithMembers, place, part, None)?;
                 }
             }
+            if report
+                .text
+                .contains("'cairn standby rejoin' here, and repeat this command")
+            {
+                self.run(Task::Rejoin, place, All, None)?;
+                sleep(NOTICE_DELAY);
+                report = self.run(task, place, All, None)?;
+            }
             // No write of the first bootstrap is accepted, so that site serves other data.
             if report.text.contains("or stop that site first") {
                 self.kill(place.other(), All);

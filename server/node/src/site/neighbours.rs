@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use datadir::role::Record;
 use process::format_error;
-use proto::cairnpb::FirstMember;
-use succession::fork::{find_successor_beside, first_revision};
+use proto::cairnpb::{FirstMember, Fork};
+use succession::fork::{find_successor_beside, first_revision, has_copy_of};
 use tokio::time::sleep;
 
 use super::{WATCH_INTERVAL, has_state, own_members, restart_as, status, supersede};
@@ -20,6 +20,16 @@ pub(crate) async fn watch(shared: Arc<Shared>) {
             return shared.fail_node(format_error(&error));
         }
     }
+}
+
+/// The name of a member that has rejoined, and has a copy of the successor.
+pub(super) async fn find_copy(shared: &Shared, successor: &Fork) -> Option<String> {
+    let (transport, site) = (shared.transport()?, &shared.site.config.site.name);
+    let neighbours = standby::ask_neighbours(transport.client(), site, &own_members(shared)).await;
+    let mut copies = neighbours
+        .into_iter()
+        .filter(|status| has_copy_of(status, successor));
+    Some(copies.next()?.member)
 }
 
 /// Asks the members without a raft connection whether they have replaced this cluster, and acts on that.

@@ -378,7 +378,7 @@ pub async fn ask_neighbours(
 }
 
 /// The reports of those members of the site that answer.
-pub(crate) async fn ask_members(
+async fn ask_members(
     peers: &peer::Client,
     site: &str,
     members: &[FirstMember],

@@ -22,7 +22,7 @@ use tonic::Code;
 use tracing::info;
 
 use crate::{
-    Standby, archive_feed::Polls, check::ask_members, describe_with_digest, standby::Interruption,
+    Standby, archive_feed::Polls, ask_neighbours, describe_with_digest, standby::Interruption,
 };
 
 /// The names of the feeds.
@@ -149,9 +149,8 @@ impl Standby {
     /// The way back of a site that has set its data aside for a copy that does not come.
     async fn name_kept_data(&self) -> Option<String> {
         let kept = self.find_kept_data()?;
-        let reports = ask_members(&self.peers, &self.config.site.name, &self.members()).await;
-        let mut statuses = reports.iter().flatten().map(|report| &report.status);
-        statuses.all(|status| status.index == 0).then(|| {
+        let neighbours = ask_neighbours(&self.peers, &self.config.site.name, &self.members()).await;
+        neighbours.iter().all(|status| status.index == 0).then(|| {
             format!(
                 "if the primary is gone, and no member of this site has a copy, 'cairn standby promote --abandon {}' \
                  serves the older data in {}{}",

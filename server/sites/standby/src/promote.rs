@@ -22,7 +22,7 @@ use proto::cairnpb::{
 use succession::{
     Fence, Token,
     agreement::{self, Ballot, Outcome},
-    fork::find_successor,
+    fork::{descends_from, find_successor},
     history,
 };
 use tokio::time::{Instant, sleep, timeout};
@@ -622,11 +622,7 @@ impl Attempt<'_> {
         // ancestor's. The new log begins far after the fork, so the next index serves as well.
         loop {
             fork.cluster_id = format!("{:x}", new_cluster(&fork, own_name)?.0.cluster_id);
-            if status
-                .forks
-                .iter()
-                .all(|earlier| earlier.cluster_id != fork.cluster_id)
-            {
+            if !descends_from(status, &fork) {
                 break;
             }
             fork.index += 1;

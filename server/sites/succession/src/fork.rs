@@ -89,14 +89,20 @@ pub fn first_histories(fork: &Fork) -> Vec<History> {
 /// The one of `forks` that has replaced the cluster of `own`. A cluster that was restored from a backup can have the ID
 /// of its own ancestor. It has that fork in its data, and is not replaced by it.
 pub fn find_successor<'a>(own: &SiteStatus, forks: &'a [Fork]) -> Option<&'a Fork> {
-    let is_ancestor = |fork: &Fork| {
-        own.forks
-            .iter()
-            .any(|own| own.cluster_id == fork.cluster_id)
-    };
     forks
         .iter()
-        .find(|fork| fork.source == own.cluster_id && !is_ancestor(fork))
+        .find(|fork| fork.source == own.cluster_id && !descends_from(own, fork))
+}
+
+/// Whether a member has the data of the cluster that a fork has made, or of a later one.
+pub fn descends_from(own: &SiteStatus, fork: &Fork) -> bool {
+    let mut forks = own.forks.iter();
+    forks.any(|own| own.cluster_id == fork.cluster_id)
+}
+
+/// Whether a member has rejoined, and has loaded a copy of this successor.
+pub fn has_copy_of(own: &SiteStatus, successor: &Fork) -> bool {
+    follows_promoted_cluster(own) && descends_from(own, successor)
 }
 
 /// The successor that `own` would replace by this promotion, if that is the return of a former primary.
@@ -164,14 +170,14 @@ fn start_of(status: &SiteStatus) -> i64 {
 /// Whether `own` was restored from a history that `other` has replaced. A restore from the history of `other` itself is
 /// outdated unless it began above all of that history's revisions, and has taken writes.
 fn is_outdated_backup(own: &SiteStatus, other: &SiteStatus) -> bool {
-    let descends_from = |ids: &[String]| {
+    let has_history = |ids: &[String]| {
         own.histories
             .iter()
             .any(|saved| history::is_same(ids, &saved.ids))
     };
     // The history of a promoted cluster has that cluster's ID.
     let has_replaced = |fork: &Fork| {
-        descends_from(&fork.source_history) || descends_from(std::slice::from_ref(&fork.source))
+        has_history(&fork.source_history) || has_history(std::slice::from_ref(&fork.source))
     };
     let is_unused_or_behind = matches!(
         &own.histories[..],
@@ -184,7 +190,7 @@ fn is_outdated_backup(own: &SiteStatus, other: &SiteStatus) -> bool {
         && own.revision.unsigned_abs() > own.index + 1;
     other.forks.iter().any(has_replaced)
         || (is_unnamed_restore && !other.histories.is_empty() && other.revision >= own.revision)
-        || (is_unused_or_behind && descends_from(history::ids(&other.histories)))
+        || (is_unused_or_behind && has_history(history::ids(&other.histories)))
 }
 
 /// Whether a member has the history that a fork continues, as far as that is known.
@@ -224,13 +230,8 @@ pub fn own_promotion(status: &SiteStatus) -> Option<&Fork> {
 /// The promotion by which `neighbour`, which `own` still counts as a member, has replaced the cluster of `own`. A cluster
 /// that it does not descend from was restored or created again. That gives way only to a later one that serves.
 pub fn find_successor_beside<'a>(own: &SiteStatus, neighbour: &'a SiteStatus) -> Option<&'a Fork> {
-    let is_ancestor = |fork: &Fork| {
-        own.forks
-            .iter()
-            .any(|own| own.cluster_id == fork.cluster_id)
-    };
     let fork = own_promotion(neighbour)
-        .filter(|fork| !is_ancestor(fork) && fork.cluster_id != own.cluster_id)?;
+        .filter(|fork| !descends_from(own, fork) && fork.cluster_id != own.cluster_id)?;
     let continues_own =
         |fork: &Fork| history::is_same(history::ids(&own.histories), &fork.source_history);
     let serves = neighbour.role() == SiteRole::Primary && neighbour.has_leader;

@@ -17,7 +17,9 @@ use proto::cairnpb::{
 use serde_json::json;
 use succession::{
     agreement::{check_one_cluster, majority, roll_of},
-    fork::{find_abandoned, first_revision, follows_promoted_cluster, needs_kept_data},
+    fork::{
+        find_abandoned, first_revision, follows_promoted_cluster, has_copy_of, needs_kept_data,
+    },
     text::{describe_lag, find_problem, format_time, role_name},
 };
 use tokio::time::{Instant, sleep};
@@ -224,7 +226,7 @@ async fn resume_kept_data(
     let listed = new_members(first, request);
     ensure!(
         !listed.is_empty(),
-        "these members have an operator, and no list of their own. Name them all with --members"
+        "these members have an operator: run 'kubectl cairn promote'"
     );
     let absent = listed
         .iter()
@@ -260,35 +262,21 @@ async fn restart_superseded(
     answers: &SiteStatuses,
     request: &Promote,
 ) -> anyhow::Result<Option<SiteStatuses>> {
-    let is_abandoned =
-        |(_, status): &&(Member, SiteStatus)| find_abandoned(status, request).is_some();
-    let returning: Vec<_> = answers.statuses.iter().filter(is_abandoned).collect();
-    // Members that have rejoined have the successor's writes. If they are enough, the others can join later.
-    let has_newer_copy = answers
-        .statuses
-        .iter()
-        .filter(|(_, status)| {
-            returning
-                .iter()
-                .all(|(_, own)| own.cluster_id != status.cluster_id)
-        })
-        .any(|(_, status)| follows_promoted_cluster(status));
-    let are_enough = |(_, own): &&(Member, SiteStatus)| {
-        let standbys = answers
-            .statuses
-            .iter()
-            .filter(|(_, status)| status.role() == SiteRole::Standby);
-        standbys.count() >= majority(new_members(own, request).len())
-    };
-    if returning.is_empty() || (has_newer_copy && returning.iter().all(are_enough)) {
-        return Ok(None);
-    }
+    let is_returning = |status: &SiteStatus| find_abandoned(status, request).is_some();
 
     // A member leaves its cluster for good, and a fenced one could still go on after a cancellation.
-    let fenced = returning
+    let fenced = answers
+        .statuses
         .iter()
-        .find(|(_, status)| status.role() == SiteRole::Fenced);
+        .find(|(_, status)| status.role() == SiteRole::Fenced && is_returning(status));
     if let Some((_, status)) = fenced {
+        // It knows no successor, and so cannot tell that a neighbour has the writes of one.
+        let has_newer_copy = |(_, other): &(Member, SiteStatus)| {
+            other.cluster_id != status.cluster_id && follows_promoted_cluster(other)
+        };
+        if answers.statuses.iter().any(has_newer_copy) {
+            return Ok(None);
+        }
         let listed = new_members(status, request);
         let answers_as = |listed: &&FirstMember| {
             answers
@@ -307,7 +295,7 @@ async fn restart_superseded(
         members,
         answers,
         &Change::Promote(request.clone()),
-        |status| find_abandoned(status, request).is_some(),
+        is_returning,
     )
     .await
 }
@@ -403,7 +391,19 @@ async fn rejoin(members: &Members, answers: &SiteStatuses, keep_data: bool) -> a
             member.endpoint
         );
     }
+    let statuses = answers.statuses.iter().map(|(_, status)| status);
+    let successors: Vec<&Fork> = statuses.flat_map(|status| &status.successor).collect();
     for (member, status) in &answers.statuses {
+        if successors
+            .iter()
+            .any(|successor| has_copy_of(status, successor))
+        {
+            print(&format!(
+                "{} has rejoined already, and keeps its copy.",
+                member.endpoint
+            ));
+            continue;
+        }
         if status.index == 0 {
             print(&format!(
                 "{} has no copy yet, and keeps trying to load one.",

@@ -89,6 +89,13 @@ fn only_member_that_has_rejoined_gives_its_copy_to_the_site() {
     let lost = cluster_id(&west);
     west.servers[0].kill();
 
+    // The others have a write that the copy lacks.
+    for client in [&east, &east.client_of(1..3)] {
+        assert_fails(&client.run(&abandon(&lost)), "east0 has a newer copy");
+    }
+    assert_eq!(east.statuses()[1]["role"], "superseded");
+    assert!(east.run_ok("standby rejoin").contains("keeps its copy"));
+    east.wait_for_all(|status| status["role"] == "standby");
     east.run_ok(&abandon(&lost));
     east.wait_for_all(|status| status["role"] == "primary" && status["hasLeader"] == true);
     assert_eq!(east.client_of(2..3).run_ok("get key"), "key\nwest\n");
@@ -249,7 +256,7 @@ fn fenced_site_finds_a_successor_that_refuses_its_login() {
 
     east.servers[0].restart();
     east.wait_for_all(|status| status["role"] == "standby");
-    assert_ne!(east.run(&way_back).code, 0);
+    assert_fails(&east.run(&way_back), "this standby follows cluster");
 }
 
 #[test]

@@ -81,15 +81,8 @@ impl Attempt<'_> {
         for (member, Report { status, .. }) in &self.reserved {
             // The newest copy is chosen by its index, which means nothing in another log.
             for (_, Report { status: newer, .. }) in &self.reserved {
-                // A former primary may return beside members that have rejoined. Its data is set aside when it joins.
-                let own_ids = history::ids(&status.histories);
-                let is_ancestor = newer
-                    .forks
-                    .iter()
-                    .any(|fork| history::is_same(own_ids, &fork.source_history));
                 ensure!(
                     newer.index < status.index
-                        || is_ancestor
                         || history::continues(&newer.histories, &status.histories, status.index)
                             != Some(false),
                     "the members {} and {} have copied different histories. Name those with the right data in --members",
