@@ -30,8 +30,8 @@ use standby::{Remote, Role, Standby, find_full_quota, find_migration_fence};
 use state::Error;
 use succession::{
     Fence, Token,
-    fork::{Relation, descends_from, find_abandoned, find_successor, has_missed, relate, yield_to},
-    text::describe_own_successor,
+    fork::{Relation, find_abandoned, find_successor, has_missed, relate, yield_to},
+    text::{describe_newer_copy, describe_own_successor},
 };
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -354,15 +354,8 @@ async fn prepare_return(
         .remote
         .check_return(own, successor, without_claim)
         .await?;
-    // A neighbour that has just returned has the forks of this member, and no copy.
-    if !descends_from(own, successor)
-        && let Some(name) = neighbours::find_copy(shared, successor).await
-    {
-        bail!(
-            "member {name} has a newer copy, of site {}, which lacks the lost writes of this member. Save those, run \
-             'cairn standby rejoin' here, and repeat this command. To serve the older data instead, stop {name} first",
-            successor.site
-        );
+    if let Some(member) = neighbours::find_copy(shared, successor).await {
+        bail!(describe_newer_copy(&member));
     }
 
     // Only the engine is kept. The last entries of the log may need an election to count as committed.

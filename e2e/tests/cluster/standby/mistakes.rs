@@ -1,5 +1,6 @@
 //! One step beside the manual: sites that are wiped, restored, promoted twice or set up badly.
 
+mod partial;
 mod settings;
 mod ways_back;
 

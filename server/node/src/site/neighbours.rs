@@ -1,15 +1,17 @@
 //! Finds a successor at the member's own site. With `--members`, some members are promoted while the others are down,
-//! and those may come back with a quorum of the old cluster.
+//! and those may come back with a quorum of the old cluster. So may those beside a member that follows the other site.
 
 use std::sync::Arc;
 
 use datadir::role::Record;
 use process::format_error;
 use proto::cairnpb::{FirstMember, Fork};
-use succession::fork::{find_successor_beside, first_revision, has_copy_of};
+use succession::fork::{
+    find_successor, find_successor_beside, first_revision, has_copy_of, has_source_of,
+};
 use tokio::time::sleep;
 
-use super::{WATCH_INTERVAL, has_state, own_members, restart_as, status, supersede};
+use super::{WATCH_INTERVAL, give_way, has_state, own_members, restart_as, status, supersede};
 use crate::shared::Shared;
 
 /// The task of a primary's member that has a site name. It has its own, because a member that hangs makes it wait.
@@ -28,12 +30,12 @@ pub(super) async fn find_copy(shared: &Shared, successor: &Fork) -> Option<Strin
     let neighbours = standby::ask_neighbours(transport.client(), site, &own_members(shared)).await;
     let mut copies = neighbours
         .into_iter()
-        .filter(|status| has_copy_of(status, successor));
+        .filter(|status| has_copy_of(status, &successor.cluster_id));
     Some(copies.next()?.member)
 }
 
 /// Asks the members without a raft connection whether they have replaced this cluster, and acts on that.
-pub(crate) async fn look_for_successor(shared: &Shared) -> anyhow::Result<()> {
+pub(crate) async fn look_for_successor(shared: &Arc<Shared>) -> anyhow::Result<()> {
     let Some(transport) = shared
         .transport()
         .filter(|_| shared.site.has_name() && has_state(shared))
@@ -68,6 +70,21 @@ pub(crate) async fn look_for_successor(shared: &Shared) -> anyhow::Result<()> {
         {
             restart_as(shared, &Record::Superseded(fork.clone()))
         }
-        _ => Ok(()),
+        (Some(_), Some(_)) => Ok(()),
+        // The other site may be gone, and then only its copies know of its promotion.
+        (None, known) => {
+            let copied = neighbours.iter().find_map(|neighbour| {
+                let fork = find_successor(&own, &neighbour.forks)?;
+                (has_copy_of(neighbour, &fork.cluster_id) && has_source_of(&own, fork))
+                    .then_some(fork)
+            });
+            match copied.filter(|fork| known.as_ref().is_none_or(|known| known == *fork)) {
+                Some(fork) => {
+                    let may_clear = true;
+                    give_way(shared, fork.clone(), may_clear).await
+                }
+                None => Ok(()),
+            }
+        }
     }
 }

@@ -188,6 +188,7 @@ impl Attempt<'_> {
         .await;
         others.and(reserved)?;
         self.check_room(is_forced).await?;
+        self.check_return().await?;
         self.check_histories()?;
         self.check_successors()?;
         self.check_migration_fence()?;
@@ -254,11 +255,9 @@ impl Attempt<'_> {
         let others = self.reserved.iter().filter(|(member, _)| *member != first);
         join_all(others.map(|(member, _)| self.send(member, &join))).await;
 
-        self.warnings.extend(
-            self.absences
-                .iter()
-                .map(|absence| format!("{absence}. It joins when it is back")),
-        );
+        self.warnings.extend(self.absences.iter().map(|absence| {
+            format!("{absence}. It joins when it is back, unless it follows another cluster")
+        }));
         Ok(fork)
     }
 

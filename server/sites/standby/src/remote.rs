@@ -265,10 +265,10 @@ impl Remote {
         } else if answers.statuses.is_empty() {
             self.has_recent_heartbeat().await
         } else {
-            answers
-                .statuses
-                .iter()
-                .any(|(_, status)| matches!(status.role(), SiteRole::Primary | SiteRole::Fenced))
+            // The survivor of a cluster without a quorum may lack what the copy has.
+            answers.statuses.iter().any(|(_, status)| {
+                matches!(status.role(), SiteRole::Primary | SiteRole::Fenced) && status.has_leader
+            })
         };
         if !has_source {
             check_no_refusal(&answers)?;
@@ -278,10 +278,27 @@ impl Remote {
         }
         ensure!(
             has_source,
-            "no primary is found at the other site, so this member keeps its data. Start that site, or correct \
+            "no primary is found at the other site, or it has no leader, so this member keeps its data. Start that site, or correct \
              --cairn-remote. If it is gone, run 'cairn standby promote --abandon {cluster_id}' here"
         );
         Ok(())
+    }
+
+    /// Checks that the older data of `own_site` would replace no primary that serves. Returns the other site's answers.
+    pub(crate) async fn check_gone(&self, own_site: &str) -> anyhow::Result<SiteStatuses> {
+        let answers = self.ask().await;
+        check_not_serving(&answers, "Run 'cairn standby rejoin' here")?;
+        if answers.statuses.is_empty()
+            && let Some(other) = self.wait_for_heartbeat().await
+        {
+            ensure!(
+                other.site == own_site,
+                "site {} serves, as its archive shows, and all its writes would be lost. Run 'cairn standby rejoin' here, \
+                 or stop that site first",
+                other.site
+            );
+        }
+        Ok(answers)
     }
 
     /// Checks that a superseded or fenced member may replace its successor.
@@ -294,18 +311,7 @@ impl Remote {
         successor: &Fork,
         without_claim: bool,
     ) -> anyhow::Result<()> {
-        let answers = self.ask().await;
-        check_not_serving(&answers, "Run 'cairn standby rejoin' here")?;
-        if answers.statuses.is_empty()
-            && let Some(other) = self.wait_for_heartbeat().await
-        {
-            ensure!(
-                other.site == own.site,
-                "site {} serves, as its archive shows, and all its writes would be lost. Run 'cairn standby rejoin' here, \
-                 or stop that site first",
-                other.site
-            );
-        }
+        let answers = self.check_gone(&own.site).await?;
         if own.successor.is_some() {
             check_no_later_copy(&answers, &successor.cluster_id)?;
         } else {

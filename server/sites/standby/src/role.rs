@@ -280,6 +280,7 @@ fn clear(paths: &DataPaths, keep_data: bool, members: Vec<FirstMember>) -> anyho
     remove_data(paths, keep_data)?;
     Ok(Record::Standby(Following {
         members,
+        has_kept_data: keep_data,
         ..Following::default()
     }))
 }

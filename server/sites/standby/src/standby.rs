@@ -20,12 +20,14 @@ use proto::{
     cairnpb::{FirstMember, Promote, SiteRole},
     raftpb::Entry,
 };
+use succession::fork::has_copy_of;
 use tokio::sync::watch;
 use tonic::async_trait;
 use tracing::{info, warn};
 
 use crate::{
-    Log, Remote, State, check::Checks, hold::Hold, remote::check_not_serving, times::Times,
+    Log, Remote, State, ask_neighbours, check::Checks, hold::Hold, remote::check_not_serving,
+    times::Times,
 };
 
 /// The node that serves a standby's state, and applies entries to it.
@@ -117,6 +119,8 @@ pub struct Standby {
     pub(crate) control: watch::Sender<Control>,
     pub(crate) hold: Mutex<Option<Hold>>,
     pub(crate) started_at: Instant,
+    /// As in the record. A command waits for the status to change, which it must not before the restart.
+    has_kept_data: bool,
 }
 
 impl Standby {
@@ -174,6 +178,7 @@ impl Standby {
             peers,
             log,
             source: Mutex::new(following.source.clone()),
+            has_kept_data: following.has_kept_data,
             following: Mutex::new(Some(following)),
             progress: Mutex::default(),
             control: watch::Sender::default(),
@@ -205,17 +210,28 @@ impl Standby {
     /// # Errors
     /// A promotion is in progress, there is no primary, or the disk fails.
     pub async fn rejoin(&self, keep_data: bool) -> anyhow::Result<()> {
-        self.remote
-            .check_rejoin(&self.source(), SiteRole::Standby)
-            .await?;
+        let source = self.source();
+        if let Err(error) = self.remote.check_rejoin(&source, SiteRole::Standby).await {
+            // Without a primary, the promotion of a neighbour's copy gives it the data.
+            let neighbours =
+                ask_neighbours(&self.peers, &self.config.site.name, &self.members()).await;
+            let is_beside_copy = neighbours.iter().any(|status| has_copy_of(status, &source));
+            ensure!(self.has_returned() && is_beside_copy, error);
+        }
         ensure!(!self.is_held(), "a promotion is in progress");
         let members = self.following().members;
         self.restart_as(&Record::Clearing { keep_data, members })
     }
 
+    /// Whether its data is that of its own former cluster, and no feed has shown that the primary continues it.
+    pub(crate) fn has_returned(&self) -> bool {
+        let following = self.following();
+        following.has_returned && following.has_diverged
+    }
+
     /// The data that it has set aside, while it has no copy.
     pub(crate) fn find_kept_data(&self) -> Option<KeptData> {
-        (self.applied() == 0).then(|| find_kept_data(&self.config))?
+        (self.applied() == 0 && self.has_kept_data).then(|| find_kept_data(&self.config))?
     }
 
     /// Gives up waiting for a copy of the cluster `abandoned`, and restarts with that data in its earlier role.

@@ -97,6 +97,7 @@ impl Standby {
             .find_kept_data()
             .map(|kept| kept.abandons)
             .unwrap_or_default();
+        status.has_returned = self.has_returned();
         status.obstacle = self.find_obstacle(&status).unwrap_or_default();
         // The advice of a feed is wrong for a member that its own site has left behind.
         let is_left_behind = self

@@ -100,9 +100,15 @@ pub fn descends_from(own: &SiteStatus, fork: &Fork) -> bool {
     forks.any(|own| own.cluster_id == fork.cluster_id)
 }
 
-/// Whether a member has rejoined, and has loaded a copy of this successor.
-pub fn has_copy_of(own: &SiteStatus, successor: &Fork) -> bool {
-    follows_promoted_cluster(own) && descends_from(own, successor)
+/// Whether a member is a standby with data that it has copied.
+fn has_copy(own: &SiteStatus) -> bool {
+    own.role() == SiteRole::Standby && own.index > 0 && !own.has_returned
+}
+
+/// Whether a member has a copy of this cluster, or of a later one.
+pub fn has_copy_of(own: &SiteStatus, cluster_id: &str) -> bool {
+    let mut ancestors = own.forks.iter().map(|fork| &fork.cluster_id);
+    has_copy(own) && (own.cluster_id == cluster_id || ancestors.any(|id| id == cluster_id))
 }
 
 /// The successor that `own` would replace by this promotion, if that is the return of a former primary.
@@ -129,7 +135,6 @@ pub fn needs_kept_data<'a>(
     site: impl IntoIterator<Item = &'a SiteStatus>,
     abandoned: &str,
 ) -> bool {
-    let has_copy = |status: &SiteStatus| status.role() == SiteRole::Standby && status.index > 0;
     !own.kept_for.is_empty() && own.kept_for == abandoned && !site.into_iter().any(has_copy)
 }
 

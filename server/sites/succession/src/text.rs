@@ -90,6 +90,14 @@ pub fn find_problem(status: &SiteStatus) -> Option<String> {
     Some(problem.to_owned())
 }
 
+/// Why a site does not go back to its own data while `member` has a copy of its successor.
+pub fn describe_newer_copy(member: &str) -> String {
+    format!(
+        "member {member} has a newer copy, which lacks the lost writes of the others. Save those, run 'cairn standby \
+         rejoin' here, and repeat this command. To serve the older data instead, stop {member} first"
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

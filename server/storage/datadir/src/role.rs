@@ -115,6 +115,10 @@ pub struct Following {
     pub used_revision: i64,
     /// A promotion that is known to have replaced the cluster, or to have claimed that.
     pub successor: Option<Fork>,
+    /// Whether it has begun with the data of its own former cluster.
+    pub has_returned: bool,
+    /// Whether it has begun by setting its data aside. A folder of an earlier role knows nothing of later revisions.
+    pub has_kept_data: bool,
 }
 
 impl Following {
@@ -138,6 +142,7 @@ impl Record {
             source: successor.cluster_id.clone(),
             members,
             has_diverged: true,
+            has_returned: true,
             used_revision: first_revision(successor).max(seen_revision),
             ..Following::default()
         })

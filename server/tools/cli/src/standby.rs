@@ -17,9 +17,7 @@ use proto::cairnpb::{
 use serde_json::json;
 use succession::{
     agreement::{check_one_cluster, majority, roll_of},
-    fork::{
-        find_abandoned, first_revision, follows_promoted_cluster, has_copy_of, needs_kept_data,
-    },
+    fork::{find_abandoned, first_revision, has_copy_of, needs_kept_data},
     text::{describe_lag, find_problem, format_time, role_name},
 };
 use tokio::time::{Instant, sleep};
@@ -234,7 +232,7 @@ async fn resume_kept_data(
     if let Some(FirstMember { name, .. }) = absent {
         bail!(
             "member {name} may have a copy, and nothing was changed. Start it, and give its endpoint. If it is gone for \
-             good, name the others with --members. {}",
+             good, or stays silent, name the others with --members. {}",
             answers.errors.join("; ")
         );
     }
@@ -264,19 +262,9 @@ async fn restart_superseded(
 ) -> anyhow::Result<Option<SiteStatuses>> {
     let is_returning = |status: &SiteStatus| find_abandoned(status, request).is_some();
 
-    // A member leaves its cluster for good, and a fenced one could still go on after a cancellation.
-    let fenced = answers
-        .statuses
-        .iter()
-        .find(|(_, status)| status.role() == SiteRole::Fenced && is_returning(status));
-    if let Some((_, status)) = fenced {
-        // It knows no successor, and so cannot tell that a neighbour has the writes of one.
-        let has_newer_copy = |(_, other): &(Member, SiteStatus)| {
-            other.cluster_id != status.cluster_id && follows_promoted_cluster(other)
-        };
-        if answers.statuses.iter().any(has_newer_copy) {
-            return Ok(None);
-        }
+    // A member leaves its cluster for good, and the others may have more of its data.
+    let mut statuses = answers.statuses.iter().map(|(_, status)| status);
+    if let Some(status) = statuses.find(|status| is_returning(status)) {
         let listed = new_members(status, request);
         let answers_as = |listed: &&FirstMember| {
             answers
@@ -285,7 +273,7 @@ async fn restart_superseded(
                 .any(|(_, status)| status.member == listed.name)
         };
         ensure!(
-            listed.iter().filter(answers_as).count() >= majority(listed.len()),
+            listed.is_empty() || listed.iter().filter(answers_as).count() >= majority(listed.len()),
             "a promotion needs most of the {} members, and nothing was changed. Give all their endpoints. If some are \
              gone for good, name the others with --members",
             listed.len()
@@ -392,12 +380,14 @@ async fn rejoin(members: &Members, answers: &SiteStatuses, keep_data: bool) -> a
         );
     }
     let statuses = answers.statuses.iter().map(|(_, status)| status);
-    let successors: Vec<&Fork> = statuses.flat_map(|status| &status.successor).collect();
+    let awaited: Vec<&String> = statuses
+        .filter_map(|status| match &status.successor {
+            Some(successor) => Some(&successor.cluster_id),
+            None => status.has_returned.then_some(&status.cluster_id),
+        })
+        .collect();
     for (member, status) in &answers.statuses {
-        if successors
-            .iter()
-            .any(|successor| has_copy_of(status, successor))
-        {
+        if awaited.iter().any(|id| has_copy_of(status, id)) {
             print(&format!(
                 "{} has rejoined already, and keeps its copy.",
                 member.endpoint

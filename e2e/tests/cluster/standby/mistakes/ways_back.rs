@@ -33,7 +33,7 @@ fn rejoin_without_copy(
     west.run_ok(&abandon(&cluster_id(&west)));
     east.servers.iter_mut().for_each(Server::relaunch);
     east.wait_for_all(|status| status["role"] == "superseded");
-    east.run_ok("standby rejoin");
+    wait_until("a rejoin", || east.run("standby rejoin").code == 0);
     east.wait_until_following(&west, "journal");
 
     // This leaves what the loss of west during the download would.
@@ -75,34 +75,6 @@ fn site_that_has_rejoined_serves_its_kept_data_when_the_primary_is_lost() {
 }
 
 #[test]
-fn only_member_that_has_rejoined_gives_its_copy_to_the_site() {
-    let folder = tempfile::tempdir().unwrap();
-    let (east, mut west, link) = start_cut_pair(folder.path());
-    east.run_ok("put key east");
-    west.run_ok(&abandon(&cluster_id(&west)));
-    link.set_cut(false);
-    west.run_ok("put key west");
-    east.wait_for_all(|status| status["role"] == "superseded");
-    let first = east.client_of(0..1);
-    wait_until("a rejoin", || first.run("standby rejoin").code == 0);
-    first.wait_until_following(&west, "journal");
-    let lost = cluster_id(&west);
-    west.servers[0].kill();
-
-    // The others have a write that the copy lacks.
-    for client in [&east, &east.client_of(1..3)] {
-        assert_fails(&client.run(&abandon(&lost)), "east0 has a newer copy");
-    }
-    assert_eq!(east.statuses()[1]["role"], "superseded");
-    assert!(east.run_ok("standby rejoin").contains("keeps its copy"));
-    east.wait_for_all(|status| status["role"] == "standby");
-    east.run_ok(&abandon(&lost));
-    east.wait_for_all(|status| status["role"] == "primary" && status["hasLeader"] == true);
-    assert_eq!(east.client_of(2..3).run_ok("get key"), "key\nwest\n");
-    assert!(folder.path().join("east2/member.superseded").exists());
-}
-
-#[test]
 fn kept_data_is_not_resumed_beside_a_primary() {
     let folder = tempfile::tempdir().unwrap();
     let (mut east, mut west) = rejoin_without_copy(folder.path(), |member| member, 1);
@@ -122,6 +94,25 @@ fn kept_data_is_not_resumed_beside_a_primary() {
     fs::rename(data.with_extension("superseded"), data).unwrap();
     east.servers[0].relaunch();
     east.wait_for_all(|status| status["role"] == "superseded");
+}
+
+#[test]
+fn data_that_an_earlier_rejoin_has_kept_is_not_advised() {
+    let folder = tempfile::tempdir().unwrap();
+    let (east, mut west) = start_pair(folder.path(), 1, &[], |member| member);
+    for rejoin in ["standby rejoin", "standby rejoin --discard"] {
+        west.run_ok(rejoin);
+        west.servers[0].kill();
+        west.servers[0].relaunch();
+        west.wait_until_following(&east, "journal");
+    }
+    drop(east);
+    west.servers[0].kill();
+    fs::remove_dir_all(folder.path().join("west0/member")).unwrap();
+    west.servers[0].relaunch();
+    wait_for_problem(&west, "the member needs a new copy");
+    assert!(folder.path().join("west0/member.superseded").exists());
+    assert_eq!(west.statuses()[0]["keptFor"], "");
 }
 
 #[test]

@@ -7,8 +7,9 @@ use proto::cairnpb::Fork;
 use succession::{
     Token,
     agreement::{Ballot, Outcome},
-    fork::{first_revision, is_same_standby},
+    fork::{first_revision, has_copy_of, is_same_standby, needs_kept_data},
     history,
+    text::describe_newer_copy,
 };
 
 use super::{Attempt, VOID_TOKEN};
@@ -75,6 +76,27 @@ impl Attempt<'_> {
              the primary is gone, and you know that no etcd serves in its place, add --without-claim"
         );
         Ok(())
+    }
+
+    /// Members may have returned long ago, in an attempt that failed. Newer data may have come back since.
+    pub(super) async fn check_return(&self) -> anyhow::Result<()> {
+        let site = self.reserved.iter().map(|(_, report)| &report.status);
+        if !site.clone().any(|status| status.has_returned) {
+            return Ok(());
+        }
+        for status in site.clone() {
+            let member = &status.member;
+            ensure!(
+                !has_copy_of(status, &self.source),
+                describe_newer_copy(member)
+            );
+            ensure!(
+                !needs_kept_data(status, site.clone(), &self.source),
+                "member {member} has set data aside that may be newer. Give the endpoints of all members"
+            );
+        }
+        let own_site = &self.standby.config.site.name;
+        self.standby.remote.check_gone(own_site).await.map(drop)
     }
 
     pub(super) fn check_histories(&self) -> anyhow::Result<()> {
