@@ -255,11 +255,13 @@ impl Fixture {
         self.wait_for_role(NS, "Superseded");
         self.wait_for_output(NS, "put fourth no --command-timeout=2s", "is fenced");
         let from = [AT_EAST, ("REVISION", &revision)];
-        let lost = self.run_doc_command(
-            "docs/troubleshooting/lost-site.md",
-            "kubectl cairn history",
-            &from,
-        );
+        // Each member restarts when it is superseded, and the command needs a leader.
+        let list = || {
+            let page = "docs/troubleshooting/lost-site.md";
+            let output = self.try_doc_command(page, "kubectl cairn history", &from);
+            Ok(output.success.then_some(output.stdout))
+        };
+        let lost = self.k8s.wait_for("the lost writes", TIMEOUT, list).unwrap();
         assert!(
             lost.contains("lost-key") && !lost.contains("kept"),
             "{lost}"
