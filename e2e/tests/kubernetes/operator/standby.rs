@@ -257,8 +257,11 @@ impl Fixture {
         let from = [AT_EAST, ("REVISION", &revision)];
         // Each member restarts when it is superseded, and the command needs a leader.
         let list = || {
-            let page = "docs/troubleshooting/lost-site.md";
-            let output = self.try_doc_command(page, "kubectl cairn history", &from);
+            let output = self.try_doc_command(
+                "docs/troubleshooting/lost-site.md",
+                "kubectl cairn history",
+                &from,
+            );
             Ok(output.success.then_some(output.stdout))
         };
         let lost = self.k8s.wait_for("the lost writes", TIMEOUT, list).unwrap();
