@@ -3,6 +3,9 @@ SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/cairn
 export CARGO_TARGET_DIR ?= $(CACHE)/target
+# Checkouts share only their dependencies there. clippy replaces the wrapper, but starts again when its folder changes.
+export RUSTC_WORKSPACE_WRAPPER := $(CURDIR)/.ci/rustc
+export CLIPPY_CONF_DIR := $(CURDIR)
 
 # What `make release` builds for, amd64 or arm64. Another architecture than the machine's is cross-compiled.
 NATIVE := $(subst x86_64,amd64,$(subst aarch64,arm64,$(shell uname -m)))
@@ -90,7 +93,8 @@ tools: needs $(if $(filter cairn-%,$(TOOLS)),rocksdb) ## Build what the gate's t
 
 .PHONY: env
 env: ## Print what a shell needs to run cargo as make does: eval "$$(make -s env)".
-	@printf "export %s='%s'\n" CARGO_TARGET_DIR '$(CARGO_TARGET_DIR)' ROCKSDB_LIB_DIR '$(ROCKSDB_LIB_DIR)' ROCKSDB_STATIC 1
+	@printf "export %s='%s'\n" CARGO_TARGET_DIR '$(CARGO_TARGET_DIR)' ROCKSDB_LIB_DIR '$(ROCKSDB_LIB_DIR)' ROCKSDB_STATIC 1 \
+		RUSTC_WORKSPACE_WRAPPER '$(RUSTC_WORKSPACE_WRAPPER)' CLIPPY_CONF_DIR '$(CLIPPY_CONF_DIR)'
 
 .PHONY: rocksdb
 rocksdb: needs $(ROCKSDB)/librocksdb.a
