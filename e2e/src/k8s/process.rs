@@ -16,6 +16,8 @@ use rustix::process::{Pid, WaitOptions, WaitStatus};
 pub const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The polling interval of all waits.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The longest pause after a slow attempt. A longer one could miss a short phase.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How much of a log's end an error shows, in bytes.
 const TAIL_BYTES: usize = 3000;
 
@@ -111,13 +113,16 @@ pub fn wait_for<T>(
     let limit = limit * slowdown;
     let began = Instant::now();
     loop {
+        let attempt_began = Instant::now();
         if let Some(found) = attempt().with_context(|| format!("waiting for {what}"))? {
             return Ok(found);
         }
         if began.elapsed() > limit {
             bail!("still waiting for {what} after {} s", limit.as_secs());
         }
-        thread::sleep(POLL_INTERVAL * slowdown);
+        // Most attempts start kubectl, which would take the CPU from what they wait for.
+        let pause = (attempt_began.elapsed() * 4).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL);
+        thread::sleep(pause * slowdown);
     }
 }
 

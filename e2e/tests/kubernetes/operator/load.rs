@@ -73,7 +73,7 @@ impl Fixture {
         // The loop appends each acknowledged key to the file `answered`, and runs until the file `end` exists.
         self.shell(&format!(
             "cd /tmp; rm -f answered end ended; n=0; \
-             (until [ -e end ]; do {write_next_key}; done; touch ended) > /dev/null 2>&1 < /dev/null & \
+             (until [ -e end ]; do {write_next_key}; sleep 0.1; done; touch ended) > /dev/null 2>&1 < /dev/null & \
              until [ -s /tmp/answered ]; do sleep 1; done"
         ));
         Writer {
