@@ -1,16 +1,12 @@
 //! Controls a server's failpoints over gofail's protocol.
 
-use std::{
-    io::{Read, Write},
-    net::TcpStream,
-    path::PathBuf,
-    time::Duration,
+use std::path::PathBuf;
+
+use crate::{
+    http::HttpRequest,
+    server::{free_port, target_folder},
 };
 
-use crate::server::{free_port, target_folder};
-
-/// Timeout for a response on a busy machine.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// What the server prints before a failpoint kills it.
 const PANIC_PREFIX: &str = "failpoint panic: ";
 
@@ -78,21 +74,13 @@ impl Failpoints {
 
     /// Sends an HTTP request for the failpoint `name`. Returns the status code and body, or `None` without a response.
     pub fn request(&self, method: &str, name: &str, body: &str) -> Option<(u16, String)> {
-        let mut stream = TcpStream::connect(("127.0.0.1", self.port)).ok()?;
-        stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).ok()?;
-        let length = body.len();
-        write!(
-            stream,
-            "{method} /{name} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n{body}"
-        )
-        .ok()?;
-
-        let mut response = Vec::new();
-        stream.read_to_end(&mut response).ok()?;
-        let response = String::from_utf8_lossy(&response);
-        let (head, body) = response.split_once("\r\n\r\n")?;
-        let code = head.split(' ').nth(1)?.parse().ok()?;
-        Some((code, body.to_owned()))
+        let path = format!("/{name}");
+        let request = HttpRequest {
+            body,
+            ..HttpRequest::new(method, &path)
+        };
+        let response = request.begin(self.port).ok()?.finish().ok()?;
+        Some((response.status, response.body))
     }
 }
 
