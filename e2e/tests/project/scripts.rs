@@ -2,7 +2,7 @@
 
 mod deploy;
 
-use std::{env, fs, os::unix::fs::PermissionsExt, process::Command};
+use std::{env, fs, os::unix::fs::PermissionsExt, path::Path, process::Command};
 
 use e2e::{
     etcdctl::{Outcome, assert_success},
@@ -151,6 +151,63 @@ fn lanes_run_side_by_side_and_each_failure_counts() {
         let run = format!("rm -f bin/*.began; : > e2e/full.txt; FAILING={lane} .ci/full full");
         assert_eq!(checkout.run(&run).code, 1, "{lane}");
         assert_eq!(checkout.stale(), [lane]);
+    }
+}
+
+#[test]
+fn workers_of_a_lane_run_each_shard_once() {
+    let checkout = Checkout::with_shards(
+        r#"lane_of() { echo kubernetes; }
+           meet() { echo $name >> bin/began && timeout 60 sh -c 'until [ $(wc -l < bin/began) -ge 3 ]; do sleep 0.1; done'; }
+           for number in 1 2 3 4 5; do shard $number a meet; done"#,
+    );
+    assert_eq!(checkout.run("AT_ONCE=0 .ci/full full").code, 2);
+
+    let output = assert_success(checkout.run("AT_ONCE=3 .ci/full full && .ci/full stale"));
+    assert!(output.contains("5 of 5 shards passed"), "{output}");
+    let began = assert_success(checkout.run("sort bin/began | xargs"));
+    assert_eq!(began, "1 2 3 4 5\n");
+}
+
+#[test]
+fn tool_that_does_not_build_fails_only_its_shard() {
+    let checkout =
+        Checkout::with_shards("shard first a true broken; shard second a '[ -e bin/good ]' good");
+    checkout.stand_in(".ci/tools", "[ $1 != broken ] && touch bin/$1");
+    let outcome = checkout.run("git commit -qam tools && .ci/full full");
+    assert_eq!(outcome.code, 1, "{outcome:?}");
+    assert_eq!(checkout.stale(), ["first"]);
+}
+
+#[test]
+#[ignore = "compiles: make full SHARD=install"]
+fn checkouts_that_share_a_cache_build_and_lint_their_own_code() {
+    let checkout = Checkout::new();
+    copy(
+        &root().join("Makefile"),
+        &checkout.0.path().join("Makefile"),
+    );
+    let toolchain = Path::new(env!("CARGO")).parent().unwrap().display();
+    let cargo = |folder: &str, arguments: &str| {
+        checkout.run(&format!(
+            r#"export HOME="$PWD" PATH="{toolchain}:$PATH"
+               cd {folder} && eval "$(make -s env)" && cargo {arguments}"#
+        ))
+    };
+    // Both are older than the first build.
+    assert_success(checkout.run(
+        r#"for folder in a b; do
+               cp -r .ci Makefile $folder && mkdir $folder/src
+               printf '[package]\nname = "same"\n[workspace]\n' > $folder/Cargo.toml
+               echo "fn main() { print!(\"$folder\") }" > $folder/src/main.rs
+           done
+           echo 'fn unused() {}' >> b/src/main.rs"#,
+    ));
+
+    for folder in ["a", "b", "a"] {
+        assert_eq!(cargo(folder, "run").output, folder);
+        let lint = cargo(folder, "clippy -- -D warnings");
+        assert_eq!(lint.code == 0, folder == "a", "{lint:?}");
     }
 }
 
