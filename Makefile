@@ -79,7 +79,7 @@ NEEDS = $(CROSS_NEEDS) $(call needs_of,advisories,rust disk=5) \
 
 .PHONY: needs
 needs:
-	@.ci/needs $(NEEDS) $(if $(filter full soak,$(MAKECMDGOALS)),$$(.ci/full needs $(SHARD) 2>/dev/null))
+	@.ci/needs $(NEEDS) $(if $(filter full soak,$(MAKECMDGOALS)),$$(LENGTH=$(filter soak,$(MAKECMDGOALS)) .ci/full needs $(SHARD) 2>/dev/null))
 	$(if $(RUST_TARGET),rustup target add $(RUST_TARGET))
 
 .PHONY: deps
@@ -99,7 +99,7 @@ env: ## Print what a shell needs to run cargo as make does: eval "$$(make -s env
 .PHONY: rocksdb
 rocksdb: needs $(ROCKSDB)/librocksdb.a
 $(ROCKSDB)/librocksdb.a: | needs
-	env -u ROCKSDB_LIB_DIR CXX=$(CURDIR)/.ci/unity-cxx CARGO_TARGET_DIR=$(CACHE)/tools/target cargo build --locked $(CROSS_FLAGS) -p rocksdb
+	env -u ROCKSDB_LIB_DIR CXX='$(CURDIR)/.ci/unity-cxx' CARGO_TARGET_DIR=$(CACHE)/tools/target cargo build --locked $(CROSS_FLAGS) -p rocksdb
 	mkdir -p $(ROCKSDB)
 	cp "$$(ls -t $(CACHE)/tools/target/$(RUST_TARGET)/debug/build/librocksdb-sys-*/out/librocksdb.a | head -n 1)" $@.part
 	mv $@.part $@
@@ -155,8 +155,8 @@ release-server: rocksdb
 
 .PHONY: server
 server: needs ## Build only the server, for a first look, as target/cairn (no root, no Go).
-	env -u ROCKSDB_LIB_DIR CXX=$(CURDIR)/.ci/unity-cxx cargo build --locked --profile quick -p cairn --bin cairn
-	@mkdir -p target && ln -sf $(abspath $(CARGO_TARGET_DIR))/quick/cairn target/cairn
+	env -u ROCKSDB_LIB_DIR CXX='$(CURDIR)/.ci/unity-cxx' cargo build --locked --profile quick -p cairn --bin cairn
+	@mkdir -p target && cp --remove-destination $(CARGO_TARGET_DIR)/quick/cairn target/cairn
 
 .PHONY: run
 run: server ## Build the server, and start it on port 2379 with its data in default.etcd (no root, no Go).
@@ -239,7 +239,7 @@ RECORDED = $(shell git rev-parse --verify '$(COMMIT)^{commit}' | cut -c1-7)
 record: rocksdb ## Let the server of a released COMMIT write its data, flags and metrics to e2e/released.
 	.ci/tools etcd etcdctl cairn-$(or $(RECORDED),$(error set COMMIT to a commit of e2e/previous))
 	mkdir -p $(CACHE)/record && ln -sf $(PROGRAMS)/tools/cairn-$(RECORDED) $(CACHE)/record/cairn
-	CAIRN_PROGRAMS=$(CACHE)/record CAIRN_RECORD=$(CURDIR)/e2e/released/$(RECORDED) \
+	CAIRN_PROGRAMS=$(CACHE)/record CAIRN_RECORD='$(CURDIR)/e2e/released/$(RECORDED)' \
 		cargo test $(CARGO_FLAGS) --test e2e_tests -- --ignored --exact project::released::record
 
 .PHONY: e2e

@@ -65,6 +65,8 @@ try_readme() {
             inside target/cairn put greeting hello --dial-timeout=120s
             [ "$(inside target/cairn get greeting --print-value-only)" = hello ]'
     done
+    # `make deps` asks for the space of a whole gate, which it does not use.
+    mount -t tmpfs -o size=40G tmpfs "$system/root/.cache"
     inside make deps tools TOOLS=etcd34
     inside dpkg-query --status containerd.io | grep -x 'Status: install ok installed'
     inside sh -c '! command -v chromium && ! command -v java'

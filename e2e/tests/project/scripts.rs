@@ -226,6 +226,50 @@ fn edit_during_a_run_leaves_no_result() {
 }
 
 #[test]
+fn build_of_another_checkout_during_a_run_leaves_no_result() {
+    let checkout = Checkout::with_shards(
+        "shard replaced a 'for build in other own; do ln -f bin/$build $programs/cairn; done'",
+    );
+    let outcome = checkout.run(
+        "mkdir bin/debug && touch bin/own bin/other && ln bin/own bin/debug/cairn
+         CARGO_TARGET_DIR=bin .ci/full full",
+    );
+    assert_eq!(outcome.code, 2, "{outcome:?}");
+    assert_eq!(checkout.stale(), ["replaced"]);
+}
+
+#[test]
+fn failure_outlasts_other_seeds_shorter_runs_and_merges() {
+    let checkout = Checkout::with_shards("shard rare a '[ $CAIRN_SEED != 7 -o -e bin/mended ]'");
+    for (script, code) in [
+        ("SEED=7 .ci/full full", 1),
+        (".ci/full full", 1),
+        (".ci/full soak", 1),
+        ("touch bin/mended && .ci/full full", 1),
+        (".ci/full soak", 0),
+        ("echo rare failed >> e2e/full.txt && .ci/full stale", 1),
+    ] {
+        assert_eq!(checkout.run(script).code, code, "{script}");
+        assert_eq!(checkout.stale().is_empty(), code == 0, "{script}");
+    }
+}
+
+#[test]
+fn root_sees_the_edits_of_another_user_and_leaves_the_history_alone() {
+    let checkout = Checkout::with_shards("shard first a true");
+    // Only the time of the index shows that the file may have changed since it was added.
+    let output = assert_success(checkout.run(
+        "git config core.trustctime false && git config core.checkStat minimal
+         echo old > a/lib.rs && touch -d @1000 a/lib.rs && git add a
+         echo new > a/lib.rs && touch -d @1000 a/lib.rs .git/index && chown -R 1234 .
+         CARGO_TARGET_DIR=$PWD/bin/target .ci/mirrored cat a/lib.rs && find .git -user 0",
+    ));
+    assert_eq!(output, "new\n");
+    let outcome = checkout.run(".ci/full full");
+    assert!(outcome.errors.contains("commit first"), "{outcome:?}");
+}
+
+#[test]
 fn programs_need_no_cpp_library_and_no_new_glibc() {
     let check = |program| {
         Outcome::from(
