@@ -228,10 +228,10 @@ fn edit_during_a_run_leaves_no_result() {
 #[test]
 fn build_of_another_checkout_during_a_run_leaves_no_result() {
     let checkout = Checkout::with_shards(
-        "shard replaced a 'for build in other own; do ln -f bin/$build $programs/cairn; done'",
+        "shard replaced a 'for build in other own; do echo $build > $programs/cairn.d; done'",
     );
     let outcome = checkout.run(
-        "mkdir bin/debug && touch bin/own bin/other && ln bin/own bin/debug/cairn
+        "mkdir bin/debug && echo own > bin/debug/cairn.d
          CARGO_TARGET_DIR=bin .ci/full full",
     );
     assert_eq!(outcome.code, 2, "{outcome:?}");
