@@ -136,6 +136,40 @@ fn clock_skew_is_reported() {
     wait_for_page(status_port, "/status", 200, r#""problems":[]"#);
 }
 
+/// The index of the member whose journal the archiver follows, according to the archiver's log.
+fn followed_member(log: &Path, servers: &[Server]) -> usize {
+    let log = fs::read_to_string(log).unwrap();
+    let line = log.lines().rfind(|line| line.contains("following the"));
+    let is_named = |server: &Server| line.unwrap().contains(server.url());
+    servers.iter().position(is_named).unwrap()
+}
+
+#[test]
+fn last_write_gets_its_time_if_the_followed_member_dies() {
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    let store = Store::folder(folder);
+    let members = ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name));
+    let mut servers = Server::start_cluster(folder, &members);
+    let log = folder.join("archiver.log");
+    let _archiver = Archiver::start(&store, &servers[0], &log, &["--cluster"]);
+    store.wait_restorable(1);
+    let mut followed = servers.remove(followed_member(&log, &servers));
+    let signal_others = |name| servers.iter().for_each(|other| signal(other.pid(), name));
+
+    // The member finds the write in its socket and passes it on, but has no quorum to confirm a time.
+    signal(followed.pid(), "STOP");
+    let revision = put(&Etcdctl::new(&tool("etcdctl"), servers[0].url()), "key");
+    sleep(Duration::from_millis(200));
+    signal_others("STOP");
+    signal(followed.pid(), "CONT");
+    sleep(Duration::from_millis(300));
+    followed.kill();
+    signal_others("CONT");
+
+    store.wait_restorable(revision);
+}
+
 #[test]
 #[ignore = "half a minute of outages: make full SHARD=slow"]
 fn missed_times_are_fetched_from_another_member() {
@@ -150,12 +184,6 @@ fn missed_times_are_fetched_from_another_member() {
         .collect();
     let log = folder.join("archiver.log");
     let start_archiver = |server: &Server| Archiver::start(&store, server, &log, &["--cluster"]);
-    // The index of the member whose journal the archiver follows, according to the archiver's log.
-    let followed_member = || {
-        let log = fs::read_to_string(&log).unwrap();
-        let line = log.lines().rfind(|line| line.contains("following the"))?;
-        urls.iter().position(|url| line.contains(url))
-    };
     // Creates a restore point through a member that is still up. A second write follows, which a restore to that
     // point must not contain.
     let create_restore_point_avoiding = |absent_index: usize| {
@@ -171,7 +199,7 @@ fn missed_times_are_fetched_from_another_member() {
     store.wait_restorable(1);
 
     // The archiver and its member are paused together.
-    let absent_index = followed_member().unwrap();
+    let absent_index = followed_member(&log, &servers);
     let processes = [archiver.0.id(), servers[absent_index].pid()];
     processes.iter().for_each(|pid| signal(*pid, "STOP"));
     let (point_while_paused, etcdctl) = create_restore_point_avoiding(absent_index);

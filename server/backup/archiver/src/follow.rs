@@ -13,7 +13,7 @@ use futures::{
 use proto::cairnpb::{FollowResponse, Moment, Position};
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, sleep_until},
+    time::{Instant, sleep, sleep_until, timeout_at},
 };
 use tracing::{info, warn};
 
@@ -127,8 +127,6 @@ impl JournalArchiver {
                         self.status
                             .report_failure(Reason::ClusterUnreachable, &error);
                     }
-                    // Upload the pending entries first: if the cluster is lost permanently, they exist nowhere else.
-                    self.flush().await;
                     self.reopen().await?
                 }
             };
@@ -204,19 +202,21 @@ impl JournalArchiver {
     /// Reopens the journal at any member that has the next entry. If none has it, continues after a gap or in another
     /// history.
     async fn reopen(&mut self) -> anyhow::Result<JournalStream> {
+        // Times that arrive after the upload of their entries are archived only with the next write. So another member
+        // may supply them until that upload is due.
+        if self.upload.is_none()
+            && self.pending.lacks_times()
+            && let Some(deadline) = self.pending.deadline()
+            && let Ok(Ok(journal)) = timeout_at(deadline, self.continue_history()).await
+        {
+            return Ok(journal);
+        }
+
+        // Upload the pending entries first: if the cluster is lost permanently, they exist nowhere else.
+        self.flush().await;
         for failures in 1.. {
-            match self.pending.log_end.open_journal(&self.members).await {
-                Ok(journal)
-                    if format!("{:x}", journal.opened.cluster_id)
-                        == self.archive_end.borrow().history.cluster_id =>
-                {
-                    let mut current = self.archive_end.borrow().history.clone();
-                    history::update_lineage(&self.archive, &mut current, &journal.opened.histories)
-                        .await;
-                    self.archive_end
-                        .send_modify(|archive_end| archive_end.history = current);
-                    return Ok(journal);
-                }
+            match self.continue_history().await {
+                Ok(journal) => return Ok(journal),
                 Err(error @ FollowError::Failed(_)) => self.status.report_failure(
                     Reason::ClusterUnreachable,
                     &history::Error::from(error).into(),
@@ -236,6 +236,19 @@ impl JournalArchiver {
         ));
         report_history(&self.status, &resumed);
         Ok(resumed.journal)
+    }
+
+    /// Opens the journal after the last entry that was read, at any member of the same cluster.
+    async fn continue_history(&mut self) -> Result<JournalStream, FollowError> {
+        let journal = self.pending.log_end.open_journal(&self.members).await?;
+        let mut current = self.archive_end.borrow().history.clone();
+        if format!("{:x}", journal.opened.cluster_id) != current.cluster_id {
+            return Err(FollowError::OtherHistory);
+        }
+        history::update_lineage(&self.archive, &mut current, &journal.opened.histories).await;
+        self.archive_end
+            .send_modify(|archive_end| archive_end.history = current);
+        Ok(journal)
     }
 
     /// Archives all entries that were read, however long the store takes.

@@ -137,6 +137,11 @@ impl EntryBuffer {
         self.entries_up_to(index).len()
     }
 
+    /// Whether an entry has no timestamp yet.
+    pub fn lacks_times(&self) -> bool {
+        self.count_timestamped() < self.entries.len()
+    }
+
     /// Whether reading must pause until the buffer is written.
     pub fn is_full(&self) -> bool {
         self.bytes >= MAX_PENDING_BYTES
