@@ -226,16 +226,25 @@ fn edit_during_a_run_leaves_no_result() {
 }
 
 #[test]
-fn build_of_another_checkout_during_a_run_leaves_no_result() {
-    let checkout = Checkout::with_shards(
-        "shard replaced a 'for build in other own; do echo $build > $programs/cairn.d; done'",
-    );
-    let outcome = checkout.run(
-        "mkdir bin/debug && echo own > bin/debug/cairn.d
-         CARGO_TARGET_DIR=bin .ci/full full",
-    );
-    assert_eq!(outcome.code, 2, "{outcome:?}");
-    assert_eq!(checkout.stale(), ["replaced"]);
+fn only_another_build_during_a_run_leaves_no_result() {
+    for (event, is_harmless) in [
+        ("build own", true),
+        ("ln own linked", true),
+        ("build other", false),
+        ("build other && build own", false),
+    ] {
+        // As cargo does it: a link that is right stays, and the list of sources is always written.
+        let checkout = Checkout::with_shards(&format!(
+            "build() {{ [ $1 -ef cairn ] || ln -f $1 cairn; echo $1 > cairn.d; }}
+             shard first a 'cd $programs && sleep 0.1 && {event}'"
+        ));
+        let outcome = checkout.run(
+            "mkdir bin/debug && (cd bin/debug && touch own other cairn.d && ln own cairn)
+             CARGO_TARGET_DIR=bin .ci/full full",
+        );
+        assert_eq!(outcome.code == 0, is_harmless, "{event}: {outcome:?}");
+        assert_eq!(checkout.stale().is_empty(), is_harmless, "{event}");
+    }
 }
 
 #[test]
