@@ -212,7 +212,12 @@ fn follow_advice(world: &mut World) {
             });
     }
     match stalled.reason.as_str() {
-        _ if stalled.message.contains("Allow it") => world.grant_source(),
+        _ if stalled.message.contains("Allow it") => {
+            world.grant_source();
+            if stalled.message.contains("'kubectl cairn cutover' again") {
+                request_cutover(world);
+            }
+        }
         "SourceRestarted" => world
             .store
             .change("statefulsets", NAMESPACE, SOURCE, |set| {
