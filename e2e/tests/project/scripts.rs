@@ -227,11 +227,11 @@ fn edit_during_a_run_leaves_no_result() {
 
 #[test]
 fn only_another_build_during_a_run_leaves_no_result() {
-    for (event, is_harmless) in [
-        ("build own", true),
-        ("ln own linked", true),
-        ("build other", false),
-        ("build other && build own", false),
+    for (event, code) in [
+        ("build own", 0),
+        ("ln own linked", 0),
+        ("build other", 2),
+        ("build other && build own", 2),
     ] {
         // As cargo does it: a link that is right stays, and the list of sources is always written.
         let checkout = Checkout::with_shards(&format!(
@@ -242,8 +242,9 @@ fn only_another_build_during_a_run_leaves_no_result() {
             "mkdir bin/debug && (cd bin/debug && touch own other cairn.d && ln own cairn)
              CARGO_TARGET_DIR=bin .ci/full full",
         );
-        assert_eq!(outcome.code == 0, is_harmless, "{event}: {outcome:?}");
-        assert_eq!(checkout.stale().is_empty(), is_harmless, "{event}");
+        assert_eq!(outcome.code, code, "{event}: {outcome:?}");
+        let stale: &[&str] = if code == 0 { &[] } else { &["first"] };
+        assert_eq!(checkout.stale(), stale, "{event}");
     }
 }
 
