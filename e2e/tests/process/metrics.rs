@@ -430,7 +430,11 @@ async fn run_scenario_and_scrape(kind: Kind, names: [&str; 2]) -> BTreeMap<Strin
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn families_and_counts_match_etcd() {
     let cairn_families = run_scenario_and_scrape(Kind::Cairn, ["a", "b"]).await;
-    let etcd_families = run_scenario_and_scrape(Kind::Etcd, ["c", "d"]).await;
+    let mut etcd_families = run_scenario_and_scrape(Kind::Etcd, ["c", "d"]).await;
+    // etcd counts the dropped watch as a failure if it uses the stream before it notices that the client has gone.
+    // Cairn must never do so, which the check for invented families proves.
+    etcd_families.remove("etcd_network_server_stream_failures_total");
+
     let mut mismatches = Vec::new();
     let mut compared = 0;
     let is_listed_as_missing =
