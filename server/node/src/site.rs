@@ -581,9 +581,11 @@ async fn give_way(shared: &Arc<Shared>, fork: Fork, may_clear: bool) -> anyhow::
             host::flush(shared).await;
             restart_as(shared, &Record::Demoting(fork, members))
         }
+        // The fence changes no key, so a member that lacks only that entry looks equal.
         // A member that has only just started may still get the fence from its own log.
-        Relation::Behind
+        Relation::Behind | Relation::Equal
             if can_follow
+                && own.index < fork.index
                 && may_clear
                 && !fork.is_forced
                 && shared.now() > shared.settings.request_timeout() =>

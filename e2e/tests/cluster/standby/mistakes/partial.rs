@@ -96,6 +96,28 @@ fn fenced_members_follow_the_successor_that_a_neighbour_has_copied() {
     assert_serves(&east, "west");
 }
 
+/// The fence changes no key, so this member has the revision and the digest of the fork.
+#[test]
+fn member_that_lacks_only_the_fence_becomes_a_standby() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut east, mut west, link) = start_cut_pair(folder.path());
+    link.set_cut(false);
+    east.servers[2].kill();
+    wait_until("the switchover", || {
+        west.run("standby switchover").code == 0
+    });
+    west.run_ok("put key west");
+    east.client_of(0..2).wait_until_following(&west, "journal");
+    let way_back = abandon(&cluster_id(&west));
+    west.servers[0].kill();
+
+    east.servers[2].relaunch();
+    east.wait_for_all(|status| status["role"] == "standby");
+    assert!(folder.path().join("east2/member.superseded").exists());
+    east.run_ok(&way_back);
+    assert_serves(&east, "west");
+}
+
 #[test]
 fn members_of_a_failed_return_rejoin_beside_a_copy() {
     let folder = tempfile::tempdir().unwrap();
