@@ -50,7 +50,7 @@ fn start_server(folder: &Path) -> Server {
     Server::start(
         Kind::Cairn,
         folder,
-        &["--watch-progress-notify-interval=1s"],
+        &["--watch-progress-notify-interval=1s", "--bcrypt-cost=4"],
     )
 }
 

@@ -60,6 +60,8 @@ pub(crate) struct Site {
     pub is_unchecked: AtomicBool,
     /// The fork that has replaced this cluster.
     successor: OnceLock<Fork>,
+    /// Whether that was known at the start. Otherwise a restart follows.
+    has_started_superseded: bool,
     /// Held while this member checks whether it may lift the fence, and lifts it.
     cancellation: tokio::sync::RwLock<()>,
     /// Whether the record names the next role.
@@ -94,6 +96,7 @@ impl Site {
                 .cloned()
                 .map(OnceLock::from)
                 .unwrap_or_default(),
+            has_started_superseded: role.successor().is_some(),
             cancellation: tokio::sync::RwLock::default(),
             is_restarting: Mutex::new(false),
             other: Mutex::default(),
@@ -108,6 +111,11 @@ impl Site {
 
     pub fn is_superseded(&self) -> bool {
         self.successor.get().is_some()
+    }
+
+    /// Whether this member has found its successor, and has yet to restart for that.
+    pub fn is_giving_way(&self) -> bool {
+        self.is_superseded() && !self.has_started_superseded
     }
 
     /// Whether this member handles logins without its cluster.

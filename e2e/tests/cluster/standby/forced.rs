@@ -163,6 +163,28 @@ async fn site_that_died_under_load_never_serves_again() {
     assert_eq!(east.run_ok("get lost"), "");
 }
 
+#[test]
+fn member_shows_that_it_is_superseded_only_after_its_restart() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut east, mut west) =
+        start_pair(folder.path(), 1, &[], |member| member.with_failpoints(""));
+    let old = &mut east.servers[0];
+    old.kill();
+    west.run_ok(&format!("standby promote --abandon={}", cluster_id(&west)));
+
+    // It must serve before it finds its successor.
+    west.servers[0].kill();
+    old.failpoints().at_start("siteAfterRecord=sleep(2000)");
+    old.restart();
+    east.run_ok("put lost yes");
+    west.servers[0].restart();
+    east.wait_for_all(|status| status["role"] == "superseded");
+    let log = east.servers[0].log();
+    assert_eq!(log.matches("now serving").count(), 2, "{log}");
+    east.run_ok("standby rejoin");
+    east.wait_until_following(&west, "journal");
+}
+
 /// The value of the key `last` at one member; empty while that does not answer.
 fn read_at(site: &Site, number: usize) -> String {
     let member = site.client_of(number..number + 1);

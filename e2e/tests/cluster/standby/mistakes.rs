@@ -314,7 +314,6 @@ fn superseded_site_returns_when_its_successor_is_gone() {
     east.run_ok("put key only-east");
     west.run_ok(&abandon(&cluster_id(&east)));
     east.wait_for_all(|status| status["role"] == "superseded");
-    // Each member shows the role just before it restarts.
     let way_back = abandon(&cluster_id(&west));
     east.servers.iter_mut().for_each(Server::kill);
     east.servers.iter_mut().for_each(Server::relaunch);
@@ -746,7 +745,6 @@ fn member_that_was_down_all_along_joins_the_site_that_has_returned() {
     others.wait_for_all(|status| status["role"] == "superseded");
 
     drop(west);
-    // Each member shows the role just before it restarts.
     wait_until("the return", || others.run(&way_back).code == 0);
     east.servers[2].relaunch();
     east.wait_for_all(|status| status["revision"].as_i64() > Some(2 * BILLION));

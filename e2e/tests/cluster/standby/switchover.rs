@@ -164,6 +164,7 @@ fn users_and_leases_survive_a_switchover_with_tls() {
             format!("--key-file={}", files.key.display()),
             format!("--cairn-remote-cacert={}", ca.display()),
             format!("--cairn-remote-password-file={}", password.display()),
+            "--bcrypt-cost=4".to_owned(),
         ]
     };
 

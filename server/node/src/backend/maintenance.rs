@@ -220,10 +220,15 @@ impl api::MaintenanceBackend for NodeBackend {
     }
 
     async fn site_status(&self) -> Result<SiteStatus, Error> {
-        site::status(&self.shared).await.map_err(|error| {
+        let status = site::status(&self.shared).await.map_err(|error| {
             self.shared.fail_node(format_error(&error));
             Error::Stopped
-        })
+        })?;
+        // A script that waits for the new role sends its next command at once, and would find the port closed.
+        if self.shared.site.is_giving_way() {
+            return Err(Error::Stopped);
+        }
+        Ok(status)
     }
 
     async fn change_site(&self, change: Change) -> Result<SiteChanged, Status> {

@@ -17,7 +17,7 @@ fn rejoin(east: &Site, number: usize, west: &Site) {
     member.wait_until_following(west, "journal");
 }
 
-/// A member shows a new role just before it restarts, so the first refusals may be other ones.
+/// While a member restarts for a new role, the refusals are other ones.
 fn wait_for_refusal(site: &Site, command: &str, text: &str) {
     wait_until(text, || {
         let outcome = site.run(command);
