@@ -530,9 +530,9 @@ async fn watch_compacted_version(
     objects: &Api<ConfigMap>,
     first_page: &FirstPage,
 ) -> Result<String> {
-    let watch = objects
-        .watch(&WatchParams::default(), &first_page.version)
-        .await;
+    // A watch begins after its version, and only the page's own revision is known to be compacted.
+    let version = (first_page.version.parse::<i64>()? - 1).to_string();
+    let watch = objects.watch(&WatchParams::default(), &version).await;
     let outcome = match watch {
         Err(error) => describe_error::<()>(Err(error)),
         Ok(events) => match timeout(LIMIT, pin!(events).next()).await? {
