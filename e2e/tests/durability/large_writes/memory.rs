@@ -39,6 +39,9 @@ const MIB: usize = 1 << 20;
 const BASELINE_MEMORY: usize = 320 * MIB;
 /// The maximum resident memory of a member: the baseline, and three copies of the largest response.
 const MEMORY_CAP: usize = BASELINE_MEMORY + 3 * 64 * MIB;
+/// The maximum number of threads of a member, however many requests wait.
+const BASELINE_THREADS: usize = 100;
+const THREADS_PER_CORE: usize = 32;
 const FLAGS: [&str; 6] = [
     "--unsafe-no-fsync",
     "--cairn-client-memory-bytes=67108864",
@@ -343,6 +346,15 @@ impl Violations {
             println!("{peak}");
             if memory.peak() > MEMORY_CAP {
                 self.messages.push(peak);
+            }
+
+            // A thread for each request exceeds the cap only on a busy machine. Idle threads stay for ten seconds.
+            let tasks = std::fs::read_dir(format!("/proc/{}/task", server.pid()));
+            let threads = tasks.unwrap().count();
+            let cores = std::thread::available_parallelism().unwrap().get();
+            if threads > BASELINE_THREADS + THREADS_PER_CORE * cores {
+                self.messages
+                    .push(format!("{step}: member {number} had {threads} threads"));
             }
             memory.settle(BASELINE_MEMORY).await;
         }
