@@ -246,9 +246,8 @@ pub fn short_log_flags(kind: Kind) -> Vec<String> {
     flags.map(str::to_owned).to_vec()
 }
 
-/// Adds `member` as a learner through the member at `url`, starts it, and promotes it to a voter. Returns its ID and
-/// its running server.
-pub async fn add_voter(
+/// Adds `member` as a learner through the member at `url`, and starts it. Returns its ID and its running server.
+pub async fn add_learner(
     url: &str,
     member: &Member,
     cluster: &[&Member],
@@ -277,6 +276,18 @@ pub async fn add_voter(
 
     let mut server = member.launch(folder, cluster, "existing");
     server.wait_ready();
+    (id, server)
+}
+
+/// Like [`add_learner`], and promotes the member to a voter.
+pub async fn add_voter(
+    url: &str,
+    member: &Member,
+    cluster: &[&Member],
+    folder: &Path,
+) -> (u64, Server) {
+    let (id, server) = add_learner(url, member, cluster, folder).await;
+    let mut client = ClusterClient::new(channel(url));
     let promote_request = MemberPromoteRequest { id };
     eventually("promote", async || {
         client.member_promote(promote_request).await

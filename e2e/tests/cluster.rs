@@ -13,5 +13,6 @@ pub(crate) mod migration;
 pub(crate) mod standby;
 pub(crate) mod systemd;
 pub(crate) mod takeover;
+pub(crate) mod twin;
 pub(crate) mod unhealthy;
 pub(crate) mod upgrade;

@@ -1,36 +1,62 @@
 // Command go-steady is an application on etcd's Go client, with default settings and no retries of its own.
 //
-//	go-steady ENDPOINT...
+//	go-steady [FLAG...] ENDPOINT...
 //
-// It puts and gets 20 times a second, and has one watch and one lease for each endpoint. For each outcome it prints the
+// It puts and gets at a steady rate, and has one watch and one lease for each endpoint. For each outcome it prints the
 // kind, the Unix time of the start and the latency in milliseconds, and the ID of the member that answered or an error.
 package main
 
 import (
 	"context"
 	"errors"
+	"flag"
 	"fmt"
 	"log"
-	"os"
 	"strconv"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+	"google.golang.org/grpc"
 )
 
 const (
-	key      = "steady"
-	interval = 50 * time.Millisecond
 	// Longer than the server's own timeout.
 	timeout      = 8 * time.Second
 	leaseSeconds = 10
 )
 
+var (
+	key       = flag.String("key", "steady", "the key, and the prefix of further keys")
+	interval  = flag.Duration("interval", 50*time.Millisecond, "the time between two puts, and between two gets")
+	password  = flag.String("password", "", "the password of the user root")
+	caFile    = flag.String("ca", "", "the CA of the members")
+	source    = flag.String("source", "", "connect from this address, and report each connection as a dial")
+	isService = flag.Bool("service", false, "have one endpoint, which leads to the first member that is ready")
+	isOrdered = flag.Bool("ordered", false, "also report late writes, and second holders of a lock")
+	isProber  = flag.Bool("probe", false, "only compare each member's probes with a write, and time the expiry of a lease")
+)
+
 func main() {
-	endpoints := os.Args[1:]
-	client, err := clientv3.New(clientv3.Config{Endpoints: endpoints, Logger: zap.NewNop()})
+	flag.Parse()
+	endpoints := flag.Args()
+	if *isProber {
+		probe(endpoints)
+	}
+
+	config := clientv3.Config{Endpoints: endpoints, TLS: tlsConfig(), Logger: zap.NewNop()}
+	if *password != "" {
+		config.Username, config.Password = "root", *password
+	}
+	if *source != "" {
+		config.DialOptions = []grpc.DialOption{grpc.WithContextDialer(dialer(endpoints))}
+	}
+	if *isService {
+		endpoints = endpoints[:1]
+		config.Endpoints = endpoints
+	}
+	client, err := clientv3.New(config)
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -38,26 +64,33 @@ func main() {
 
 	// Once all members are connected, consecutive streams go to one member each.
 	for members := map[uint64]bool{}; len(members) < len(endpoints); {
-		if response, err := client.Get(ctx, key); err == nil {
+		if response, err := client.Get(ctx, *key); err == nil {
 			members[response.Header.MemberId] = true
 		}
 	}
 	for number := range endpoints {
-		events := clientv3.NewWatcher(client).Watch(ctx, key, clientv3.WithCreatedNotify())
+		events := clientv3.NewWatcher(client).Watch(ctx, *key, clientv3.WithCreatedNotify())
 		<-events
 		go watch(fmt.Sprint("watch", number), events)
 	}
 	for range endpoints {
 		hold(ctx, clientv3.NewLease(client))
 	}
+	if *isOrdered {
+		go writeInOrder(ctx, client)
+		go contend(ctx, client)
+		go contend(ctx, client)
+	}
 
-	for began := range time.Tick(interval) {
+	ticks := time.Tick(*interval)
+	for began := time.Now(); ; began = <-ticks {
+		value := fmt.Sprint(began.UnixMilli())
 		go call("put", func(ctx context.Context) (*pb.ResponseHeader, error) {
-			response, err := client.Put(ctx, key, fmt.Sprint(began.UnixMilli()))
+			response, err := client.Put(ctx, *key, value)
 			return (*pb.PutResponse)(response).GetHeader(), err
 		})
 		go call("get", func(ctx context.Context) (*pb.ResponseHeader, error) {
-			response, err := client.Get(ctx, key)
+			response, err := client.Get(ctx, *key)
 			return (*pb.RangeResponse)(response).GetHeader(), err
 		})
 	}
