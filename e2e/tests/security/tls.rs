@@ -262,6 +262,36 @@ async fn assert_members_agree(client: &Client, urls: &[&str]) {
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:x?}");
 }
 
+#[test]
+fn command_names_a_missing_certificate_each_time() {
+    let pki = Pki::new();
+    for (kind, name) in [(Kind::Cairn, "a"), (Kind::Etcd, "b")] {
+        let flags = pki.mutual_tls_flags(&pki.certificate(name));
+        let server = start_single_member(&Member::new(kind, name).with_tls(flags), pki.path());
+        let ca = file_flag("cacert", &pki.client().ca);
+        let arguments = [
+            "member",
+            "list",
+            "--dial-timeout=1s",
+            "--command-timeout=1s",
+            &ca,
+            "--endpoints",
+            server.url(),
+        ];
+        let cairn = e2e::program(Kind::Cairn);
+        std::thread::scope(|scope| {
+            for _ in 0..8 {
+                scope.spawn(|| {
+                    let (_, _, error) = e2e::process::run_subcommand(&cairn, &arguments);
+                    // A busy machine may not finish a handshake in time.
+                    let is_late = error.contains("took too long");
+                    assert!(is_late || error.contains("CertificateRequired"), "{error}");
+                });
+            }
+        });
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mutual_tls_rejects_untrusted_clients_and_peers() {
     let pki = Pki::new();
@@ -304,6 +334,14 @@ async fn mutual_tls_rejects_untrusted_clients_and_peers() {
         identity: None,
         ..client.clone()
     };
+    // Such a client learns why, also if it writes several times before it reads.
+    let mut refused = connect(&anonymous, port(urls[0]), "h2").await.unwrap();
+    refused.get_ref().0.peek(&mut [0]).await.unwrap();
+    for _ in 0..100 {
+        refused.write_all(b"PRI").await.unwrap();
+    }
+    let alert = refused.read_u8().await.unwrap_err().to_string();
+    assert!(alert.contains("CertificateRequired"), "{alert}");
     let other_ca = Authority::new("ca");
     let foreign = Client {
         identity: Some(other_ca.issue(pki.path(), "foreign", &CertificateSpec::default())),

@@ -5,9 +5,12 @@ use std::{sync::Arc, time::Duration};
 use address::{DialOptions, Proxies, Url, request_uri};
 use anyhow::Context;
 use connector::{Connector, HandshakeTimeout, Stream};
+use futures::TryFutureExt;
 use tls::Tls;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tower::{BoxError, Service, service_fn};
+
+use crate::alert::{AlertRecorder, LastAlert};
 
 /// The minimum keepalive interval. gRPC servers disconnect clients that ping more often.
 const MIN_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -92,17 +95,33 @@ impl Dialer {
 
 /// A channel that connects on first use, and reconnects after a failure.
 pub fn channel(uri: Uri, dialer: &Dialer) -> anyhow::Result<Channel> {
+    recording_channel(uri, dialer, LastAlert::default())
+}
+
+/// Like [`channel`], and keeps the alert if the server refuses the client's certificate.
+pub(crate) fn recording_channel(
+    uri: Uri,
+    dialer: &Dialer,
+    last_alert: LastAlert,
+) -> anyhow::Result<Channel> {
     let connect = {
         let dialer = dialer.clone();
         let uri = uri.clone();
         // tonic passes its own http:// URL, which is ignored in favor of the real one.
-        move |_: Uri| dialer.clone().connect(uri.clone(), b"h2")
+        move |_: Uri| {
+            let last_alert = Arc::clone(&last_alert);
+            last_alert.lock().take();
+            let connecting = dialer.clone().connect(uri.clone(), b"h2");
+            connecting.map_ok(|stream| AlertRecorder::new(stream, last_alert))
+        }
     };
 
     // `connect` handles TLS itself. tonic therefore gets an http:// URL, and the real one only as the request origin.
     let authority = uri.authority().context("the endpoint has no host")?;
     let endpoint = Endpoint::from_shared(format!("http://{authority}"))?
         .origin(uri)
+        // By this name a draining member knows that the watches of this client resume.
+        .user_agent("cairn")?
         .http2_keep_alive_interval(dialer.keepalive_interval.max(MIN_KEEPALIVE_INTERVAL))
         .keep_alive_timeout(dialer.keepalive_timeout);
     Ok(endpoint.connect_with_connector_lazy(service_fn(connect)))

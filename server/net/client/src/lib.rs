@@ -6,6 +6,7 @@
 //!
 //! Start reading in `members.rs`.
 
+mod alert;
 mod channel;
 mod failover;
 mod journal;

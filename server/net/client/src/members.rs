@@ -23,7 +23,8 @@ use tonic::{
 
 use crate::{
     Login, Token,
-    channel::{Dialer, KEEPALIVE_TIMEOUT, channel, parse_endpoint},
+    alert::LastAlert,
+    channel::{Dialer, KEEPALIVE_TIMEOUT, parse_endpoint, recording_channel},
     with_token,
 };
 
@@ -50,15 +51,18 @@ pub struct Member {
     pub endpoint: String,
     pub(crate) uri: Uri,
     pub(crate) channel: Channel,
+    last_alert: LastAlert,
 }
 
 impl Member {
     fn new(endpoint: &str, default_to_tls: bool, dialer: &Dialer) -> anyhow::Result<Self> {
         let uri = parse_endpoint(endpoint, default_to_tls)?;
+        let last_alert = LastAlert::default();
         Ok(Self {
             endpoint: endpoint.to_owned(),
-            channel: channel(uri.clone(), dialer)?,
+            channel: recording_channel(uri.clone(), dialer, Arc::clone(&last_alert))?,
             uri,
+            last_alert,
         })
     }
 
@@ -404,7 +408,12 @@ pub fn is_unanswered(grpc_error: &Status) -> bool {
 pub fn describe_status(member: &Member, grpc_error: &Status) -> String {
     // The operating system's connection error is the last in the chain.
     let causes = successors(grpc_error.source(), |error| (**error).source());
-    let cause = causes.last().map(ToString::to_string);
+    let alert = member
+        .last_alert
+        .lock()
+        .clone()
+        .filter(|_| is_unanswered(grpc_error));
+    let cause = alert.or_else(|| causes.last().map(ToString::to_string));
     let reason = match (cause, grpc_error.message()) {
         (Some(cause), _) => cause,
         (None, "") => grpc_error.code().description().to_owned(),

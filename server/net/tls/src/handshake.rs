@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
+    io::{self, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     sync::oneshot,
     time::timeout,
 };
@@ -18,6 +18,9 @@ use crate::{
 
 /// The handshake timeout, as in etcd.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long, and for how many bytes, a connection stays open after a failed handshake.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_LINGER_BYTES: u64 = 64 << 10;
 /// The timeout for checking a certificate's SANs against the remote address. It is longer than the handshake timeout,
 /// because lookups through unresponsive name servers take longer than that.
 const SAN_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -184,6 +187,7 @@ impl Acceptor {
         };
         let mut server_name = String::new();
         let mut rejected_certificate = None;
+        let mut refused_stream = None;
 
         // Box the future. Otherwise the connection's task would keep its memory long after the handshake.
         let handshake_and_checks = Box::pin(async {
@@ -202,8 +206,12 @@ impl Acceptor {
                     .map_err(&mut record_failure)?;
                 let name = hello.client_hello().server_name().map(str::to_owned);
                 server_name = name.unwrap_or_default();
-                let finish_handshake = Box::new(hello.into_stream(config));
-                capture_rejection(finish_handshake)
+                let finish_handshake = Box::new(hello.into_stream(config).into_fallible());
+                let keep_stream = |(error, stream)| {
+                    refused_stream = Some(stream);
+                    error
+                };
+                capture_rejection(async { finish_handshake.await.map_err(keep_stream) })
                     .await
                     .map_err(&mut record_failure)
             };
@@ -231,10 +239,20 @@ impl Acceptor {
             result = handshake_and_checks => result,
             _ = eviction => Err(Reason::Evicted),
         };
+        if let Some(stream) = refused_stream {
+            let _ = Box::pin(timeout(LINGER_TIMEOUT, linger(stream))).await;
+        }
         result.map_err(|reason| Rejected {
             reason,
             server_name,
             certificate: rejected_certificate.map(Box::new),
         })
     }
+}
+
+/// Discards the input of a refused client until it closes. In TLS 1.3 a client writes before it learns of the refusal. A
+/// closed socket would answer with a reset, and the client would report a broken pipe instead of the alert.
+async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<u64> {
+    stream.shutdown().await?;
+    io::copy(&mut stream.take(MAX_LINGER_BYTES), &mut io::sink()).await
 }
