@@ -25,11 +25,17 @@ const THREE: [Kind; 3] = [Kind::Cairn; 3];
 const ALL: [usize; 3] = [0, 1, 2];
 const SLOW: Fault = Fault::SlowSyncs(600);
 const UNHEALTHY: &str = "member is unhealthy";
-/// This many outcomes of a kind span several reconnections to a member that drains.
+/// This many outcomes of a kind span many turns of each endpoint.
 const STREAK: usize = 40;
 
 fn go() -> Command {
     Command::new(tool("clients/go-steady"))
+}
+
+fn python() -> Command {
+    let mut python = Command::new(tool("clients/python").join("venv/bin/python"));
+    python.arg(root().join("e2e/clients/python/steady.py"));
+    python
 }
 
 pub(crate) fn fetch(server: &Server, path: &str) -> (u16, String) {
@@ -51,6 +57,12 @@ pub(crate) async fn wait_for_reason(server: &Server, reason: Option<&str>) {
             .ok_or(errors)
     })
     .await;
+}
+
+async fn grpc_health(server: &Server) -> ServingStatus {
+    let mut client = HealthClient::new(channel(server.url()));
+    let health = client.check(HealthCheckRequest::default()).await;
+    health.unwrap().into_inner().status()
 }
 
 /// Waits until only `members` answer each kind of request and each watch. No lease may be lost.
@@ -93,22 +105,18 @@ async fn slow_leader_drains_until_the_quorum_needs_it() {
     let mut bed = Bed::start(&THREE, &[]).await;
     let client = bed.start_client(go(), &ALL);
     let lone_client = bed.start_client(go(), &[0]);
-    let mut python = Command::new(tool("clients/python").join("venv/bin/python"));
-    python.arg(root().join("e2e/clients/python/steady.py"));
-    let python = bed.start_client(python, &ALL);
+    let python = bed.start_client(python(), &ALL);
 
     bed.inject(0, SLOW);
     let slow = &bed.servers[0];
     wait_for_reason(slow, Some("SlowDisk")).await;
-    for (client, members) in [
-        (&client, &bed.ids[1..]),
-        (&python, &bed.ids[1..]),
-        (&lone_client, &bed.ids[..1]),
-    ] {
+    for (client, members) in [(&client, &bed.ids[1..]), (&lone_client, &bed.ids[..1])] {
         wait_until_served_by(client, members).await;
         assert_no_failure(client);
     }
-    assert_ne!(leader(slow.url()).await, bed.ids[0]);
+    assert_no_failure(&python);
+    // A new leader would restart the time of all leases.
+    assert_eq!(leader(slow.url()).await, bed.ids[0]);
 
     // All places show the one verdict.
     assert_eq!(
@@ -120,13 +128,7 @@ async fn slow_leader_drains_until_the_quorum_needs_it() {
             .1
             .contains("cairn_member_unhealthy{reason=\"SlowDisk\"} 1")
     );
-    let health = HealthClient::new(channel(slow.url()))
-        .check(HealthCheckRequest::default())
-        .await;
-    assert_eq!(
-        health.unwrap().into_inner().status(),
-        ServingStatus::NotServing
-    );
+    assert_eq!(grpc_health(slow).await, ServingStatus::NotServing);
     assert!(slow.log().contains(UNHEALTHY));
     let overview = crate::commands::console::fetch_overview(&format!(
         "{},{}",
@@ -168,9 +170,11 @@ async fn watches_leave_a_hung_disk_beside_etcd() {
     let kinds = [Kind::Cairn, Kind::Etcd, Kind::Etcd];
     let (mut bed, _client) = assert_clients_leave(&kinds, go(), &[(0, HANG, "HungDisk")]).await;
     assert_ne!(leader(bed.servers[0].url()).await, bed.ids[0]);
-    // A watch that has no other member ends.
-    let watch = Etcdctl::new(&tool("etcdctl"), bed.servers[0].url()).run(&["watch", "k"]);
-    assert!(watch.errors.contains("no leader"), "{}", watch.errors);
+    // A client that has no other member gets what the member can serve. One with several addresses goes to the next.
+    let etcdctl = Etcdctl::new(&tool("etcdctl"), bed.servers[0].url());
+    assert!(assert_success(etcdctl.run(&["get", "--consistency=s", "steady"])).contains("steady"));
+    let python = bed.start_client(python(), &ALL);
+    assert_no_failure(&python);
 
     // Without a quorum it stops draining, and still names the cause.
     bed.inject(1, Fault::Killed);
@@ -191,6 +195,7 @@ async fn clients_leave_a_member_that_is_cut_off_and_return() {
         assert_clients_leave(&THREE, go(), &[(1, Fault::Rejected, "NoLeader")]).await;
     bed.heal();
     wait_for_reason(&bed.servers[1], None).await;
+    assert_eq!(grpc_health(&bed.servers[1]).await, ServingStatus::Serving);
     let healed = unix_millis();
     let has_returned =
         |outcome: Outcome| outcome.began > healed && outcome.member == Ok(bed.ids[1]);
@@ -209,24 +214,18 @@ async fn clients_leave_a_member_that_is_cut_off_and_return() {
 #[ignore = "half a minute: make full SHARD=unhealthy"]
 async fn clients_leave_two_of_five() {
     let faults = [
-        (0, Fault::Throttled(10), "SlowNetwork"),
-        (1, SLOW, "SlowDisk"),
+        (1, Fault::Throttled(10), "SlowNetwork"),
+        (0, SLOW, "SlowDisk"),
     ];
     let (bed, client) = assert_clients_leave(&[Kind::Cairn; 5], go(), &faults).await;
     wait_until_served_by(&bed.start_client(go(), &[0]), &bed.ids[..1]).await;
-    // A starved leader may lose what was forwarded to it. But no call fails because two members turn it away.
-    for error in client
-        .outcomes()
-        .into_iter()
-        .filter_map(|outcome| outcome.member.err())
-    {
-        assert!(error.contains("request timed out"), "{error}");
-    }
+    // No call fails because two members turn it away.
+    assert_no_failure(&client);
 }
 
 #[tokio::test]
 #[ignore = "needs Java: make full SHARD=unhealthy"]
-async fn java_leaves_a_slow_member() {
+async fn java_loses_nothing_at_a_slow_member() {
     let folder = tool("clients/java/target").display().to_string();
     let mut java = Command::new("java");
     java.args([
@@ -234,8 +233,68 @@ async fn java_leaves_a_slow_member() {
         &format!("{folder}/classes:{folder}/dependency/*"),
         "Steady",
     ]);
-    let (_bed, client) = assert_clients_leave(&THREE, java, &[(0, SLOW, "SlowDisk")]).await;
+    let mut bed = Bed::start(&THREE, &[]).await;
+    let client = bed.start_client(java, &ALL);
+    bed.inject(0, SLOW);
+    wait_for_reason(&bed.servers[0], Some("SlowDisk")).await;
+    wait_until_served_by(&client, &bed.ids).await;
     assert_no_failure(&client);
+}
+
+#[tokio::test]
+async fn probes_fail_while_a_majority_of_disks_hangs() {
+    for size in [1, 3] {
+        let mut bed = Bed::start(&THREE[..size], &[]).await;
+        let _client = bed.start_client(go(), &[0]);
+        for member in size / 2..size {
+            bed.inject(member, HANG);
+        }
+        for server in &bed.servers {
+            eventually("a failed probe", async || {
+                (grpc_health(server).await == ServingStatus::NotServing)
+                    .then_some(())
+                    .ok_or(())
+            })
+            .await;
+            assert_eq!(
+                ["/readyz", "/health", "/livez"].map(|path| fetch(server, path).0),
+                [503, 503, 200]
+            );
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "twenty seconds: make full SHARD=unhealthy"]
+async fn idle_watch_outlasts_a_drain_after_a_compaction() {
+    let mut bed = Bed::start(&THREE, &[]).await;
+    let folder = tempfile::tempdir().unwrap();
+    let (url, other_url) = (
+        bed.servers[1].url().to_owned(),
+        bed.servers[0].url().to_owned(),
+    );
+    let arguments = ["--endpoints", &url, "watch", "idle"];
+    let mut watch = e2e::Process::spawn(
+        Command::new(tool("etcdctl")),
+        &folder.path().join("log"),
+        &arguments,
+        &[],
+    );
+    eventually("the watch", async || {
+        put(&other_url, "idle", "before").await;
+        watch.log().find("before").ok_or(())
+    })
+    .await;
+    let client = bed.start_client(go(), &[1]);
+    wait_until_served_by(&client, &bed.ids[1..2]).await;
+    let revision = status(&url).await.header.unwrap().revision;
+    assert_success(Etcdctl::new(&tool("etcdctl"), &url).run(&["compact", &revision.to_string()]));
+
+    bed.inject(1, SLOW);
+    wait_for_reason(&bed.servers[1], Some("SlowDisk")).await;
+    wait_until_served_by(&client, &bed.ids[1..2]).await;
+    put(&other_url, "idle", "after").await;
+    watch.wait_for("after");
 }
 
 #[tokio::test]

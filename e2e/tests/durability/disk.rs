@@ -2,9 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use contract::health::LOW_SPACE_ALARM_ID;
 use e2e::{
     Kind, Member, Server, Volume,
-    client::{channel, eventually, get, put, remove_member, renew, status, wait_for_equal_hashes},
+    client::{channel, eventually, get, put, renew, status, wait_for_equal_hashes},
     powerfs::PowerFs,
 };
 use proto::etcdserverpb::{
@@ -16,10 +17,13 @@ use proto::etcdserverpb::{
 use rand::{RngCore, SeedableRng, rngs::StdRng};
 use tonic::Status;
 
-use crate::cluster::lag::Lag;
+use crate::cluster::{
+    lag::Lag,
+    unhealthy::{fetch, wait_for_reason},
+};
 
 const DISK_BYTES: u64 = 96 << 20;
-/// With less free space than this, a member with 1 MiB segments raises the NOSPACE alarm.
+/// With less free space than this, a member with 1 MiB segments lacks space.
 const MIN_FREE_BYTES: u64 = 16 << 20;
 const SMALL_SEGMENTS_FLAG: &str = "--cairn-wal-segment-bytes=1048576";
 const SHORT_CATCH_UP_FLAG: &str = "--snapshot-catchup-entries=10";
@@ -136,13 +140,12 @@ async fn nearly_full_disk_refuses_writes_until_freed() {
     put(&url, "gone later", "v").await;
     assert!(alarms(&url).await.is_empty());
 
-    // The disk gets nearly full. The member raises NOSPACE with its own member ID.
+    // The disk gets nearly full. The member raises NOSPACE, with the ID for that.
     volume.fill(MIN_FREE_BYTES / 2);
     wait_writes_refused(&url).await;
     wait_for_log(&server, "the disk is nearly full").await;
-    let own_id = status(&url).await.header.unwrap().member_id;
     let expected_alarm = AlarmMember {
-        member_id: own_id,
+        member_id: LOW_SPACE_ALARM_ID,
         alarm: AlarmType::Nospace as i32,
     };
     assert_eq!(alarms(&url).await, [expected_alarm]);
@@ -152,7 +155,7 @@ async fn nearly_full_disk_refuses_writes_until_freed() {
     let mut client = MaintenanceClient::new(channel(&url));
     let disarm = AlarmRequest {
         action: AlarmAction::Deactivate as i32,
-        member_id: own_id,
+        member_id: LOW_SPACE_ALARM_ID,
         alarm: AlarmType::Nospace as i32,
     };
     client.alarm(disarm).await.unwrap();
@@ -371,25 +374,12 @@ fn start_cluster_with(first: Member, folder: &std::path::Path, flags: &[&str]) -
     Server::start_cluster(folder, &members)
 }
 
-/// The direction of a leadership transfer. The first member is the one with the faulty disk.
-#[derive(PartialEq)]
-enum TransferDirection {
-    ToFirstMember,
-    AwayFromFirstMember,
-}
-
-/// Transfers leadership, and waits until the first member knows the result.
-async fn move_leadership(servers: &[Server], direction: TransferDirection) {
+/// Transfers leadership to the first member, which has the faulty disk, and waits until it knows the result.
+async fn let_first_member_lead(servers: &[Server]) {
     let began = Instant::now();
-    let first_must_lead = direction == TransferDirection::ToFirstMember;
-    let first_id = status(servers[0].url()).await.header.unwrap().member_id;
-    let second_id = status(servers[1].url()).await.header.unwrap().member_id;
-    let target_id = if first_must_lead { first_id } else { second_id };
+    let target_id = status(servers[0].url()).await.header.unwrap().member_id;
     loop {
-        let leader = status(servers[0].url()).await.leader;
-        let has_leader = leader != 0;
-        let first_leads = leader == first_id;
-        if has_leader && first_leads == first_must_lead {
+        if status(servers[0].url()).await.leader == target_id {
             return;
         }
         for server in servers {
@@ -403,48 +393,91 @@ async fn move_leadership(servers: &[Server], direction: TransferDirection) {
 }
 
 #[tokio::test]
-async fn full_follower_disk_blocks_cluster_writes() {
-    let volume = Volume::new(DISK_BYTES);
+async fn alarm_lasts_only_while_a_majority_lacks_space() {
+    let volumes = [(); 2].map(|()| Volume::new(DISK_BYTES));
     let folder = tempfile::tempdir().unwrap();
-    let servers = start_cluster(volume.path(), folder.path(), &SHORT_LOG_FLAGS).await;
-    move_leadership(&servers, TransferDirection::AwayFromFirstMember).await;
-    let url = servers[1].url();
-    put(url, "k", "v").await;
-    put(url, "gone", "v").await;
+    let flags = SHORT_LOG_FLAGS.map(str::to_owned).to_vec();
+    let disks = [volumes[0].path(), volumes[1].path(), folder.path()];
+    let members = [0, 1, 2].map(|number| {
+        let member = Member::new(Kind::Cairn, &format!("m{number}"));
+        member.with_data_on(disks[number]).with_flags(flags.clone())
+    });
+    let mut servers = Server::start_cluster(folder.path(), &members);
+    let url = servers[2].url().to_owned();
+    put(&url, "k", "v").await;
+    put(&url, "gone", "v").await;
 
-    // The follower's alarm rejects writes at the other members too.
-    volume.fill(MIN_FREE_BYTES / 2);
-    wait_writes_refused(url).await;
-    let follower_id = status(servers[0].url()).await.header.unwrap().member_id;
-    assert_eq!(alarms(url).await[0].member_id, follower_id);
-    assert_can_read_delete_and_compact(url, "gone").await;
-
-    // With free space the alarm is disarmed, and all members have the same data.
-    volume.clear();
-    wait_writes_accepted(url).await;
-    assert!(alarms(url).await.is_empty());
-    let revision = revision(url).await;
-    let expected = hash(url, revision).await;
-    for server in &servers {
-        assert_eq!(hash(server.url(), revision).await, expected);
+    // One member is unhealthy itself, and all accept writes.
+    volumes[0].fill(MIN_FREE_BYTES / 2);
+    wait_for_reason(&servers[0], Some("LowSpace")).await;
+    for (server, code) in servers.iter().zip([503, 200, 200]) {
+        try_put(server.url(), "k", b"v".to_vec()).await.unwrap();
+        assert_eq!(fetch(server, "/health").0, code);
     }
+
+    volumes[1].fill(MIN_FREE_BYTES / 2);
+    wait_writes_refused(&url).await;
+    assert_can_read_delete_and_compact(&url, "gone").await;
+    volumes[1].clear();
+    wait_writes_accepted(&url).await;
+
+    // The alarm does not depend on the member that has raised it.
+    volumes[1].fill(MIN_FREE_BYTES / 2);
+    wait_writes_refused(&url).await;
+    servers[0].kill();
+    wait_writes_accepted(&url).await;
+    volumes.iter().for_each(Volume::clear);
+    servers[0].restart();
+    wait_for_equal_hashes(&[servers[0].url(), servers[1].url(), &url]).await;
+    assert!(alarms(&url).await.is_empty());
 }
 
-/// A member that restarts with enough space must disarm its alarm, although it has not applied that alarm yet at
-/// startup.
 #[tokio::test]
-async fn alarm_clears_when_member_restarts_with_space() {
-    let volume = Volume::new(DISK_BYTES);
+async fn alarm_of_an_earlier_release_is_disarmed() {
     let folder = tempfile::tempdir().unwrap();
-    let mut servers = start_cluster(volume.path(), folder.path(), &SHORT_LOG_FLAGS).await;
-    move_leadership(&servers, TransferDirection::AwayFromFirstMember).await;
-    for _ in 0..3 {
-        volume.fill(MIN_FREE_BYTES / 2);
-        wait_writes_refused(servers[1].url()).await;
-        servers[0].kill();
-        volume.clear();
-        servers[0].restart();
-        wait_writes_accepted(servers[1].url()).await;
+    let mut server = Server::start(Kind::Cairn, folder.path(), &[]);
+    let raise = AlarmRequest {
+        action: AlarmAction::Activate as i32,
+        member_id: status(server.url()).await.header.unwrap().member_id,
+        alarm: AlarmType::Nospace as i32,
+    };
+    MaintenanceClient::new(channel(server.url()))
+        .alarm(raise)
+        .await
+        .unwrap();
+    server.kill();
+    let marker = folder.path().join("data/member/low-water");
+    std::fs::write(&marker, "").unwrap();
+    server.restart();
+    eventually("no marker", async || {
+        (!marker.exists()).then_some(()).ok_or(())
+    })
+    .await;
+    assert!(alarms(server.url()).await.is_empty());
+}
+
+#[tokio::test]
+async fn member_exits_without_its_data() {
+    let damages = [
+        "rm -r data",
+        "rm data/member/wal/*.wal",
+        "rm -r data/member/engine",
+        "cp -a data/member/wal copy && mv data/member/wal old && mv copy data/member/wal",
+    ];
+    for damage in damages {
+        let folder = tempfile::tempdir().unwrap();
+        let mut server = Server::start(Kind::Cairn, folder.path(), &SHORT_LOG_FLAGS);
+        let mut shell = std::process::Command::new("sh");
+        assert!(
+            shell
+                .current_dir(folder.path())
+                .args(["-c", damage])
+                .status()
+                .unwrap()
+                .success()
+        );
+        let status = eventually(damage, async || server.exit_status().ok_or(())).await;
+        assert_eq!(status.code(), Some(1), "{}", server.log());
     }
 }
 
@@ -467,7 +500,7 @@ async fn leader_with_hung_disk_loses_leadership() {
     let folder = tempfile::tempdir().unwrap();
     let servers = start_cluster(disk.path(), folder.path(), &SHORT_LOG_FLAGS).await;
     put(servers[1].url(), "k", "v").await;
-    move_leadership(&servers, TransferDirection::ToFirstMember).await;
+    let_first_member_lead(&servers).await;
     let old_leader_id = status(servers[0].url()).await.header.unwrap().member_id;
 
     let hang_guard = disk.hang();
@@ -513,7 +546,7 @@ async fn leader_with_hung_data_disk_loses_leadership() {
         folder.path(),
         &SHORT_LOG_FLAGS,
     );
-    move_leadership(&servers, TransferDirection::ToFirstMember).await;
+    let_first_member_lead(&servers).await;
     let old_leader_id = status(servers[0].url()).await.header.unwrap().member_id;
     let hang_guard = disk.hang();
     // Applying a membership change waits for the disk.
@@ -546,7 +579,7 @@ async fn leader_with_hung_disk_stops_managing_leases() {
         id: lease_id,
         ttl: TTL as i64,
     };
-    move_leadership(&servers, TransferDirection::ToFirstMember).await;
+    let_first_member_lead(&servers).await;
     let old_leader_id = status(servers[0].url()).await.leader;
 
     LeaseClient::new(channel(url))
@@ -626,36 +659,6 @@ async fn wal_dir_works_on_separate_disk() {
         assert!(began.elapsed() < TIMEOUT, "{}", refused.log());
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-/// The disk alarm of a member that is down does not block the cluster.
-#[tokio::test]
-async fn disk_alarm_of_absent_member_blocks_no_writes() {
-    let volume = Volume::new(DISK_BYTES);
-    let folder = tempfile::tempdir().unwrap();
-    let mut servers = start_cluster(volume.path(), folder.path(), &SHORT_LOG_FLAGS).await;
-    let url = servers[1].url().to_owned();
-    put(&url, "k", "v").await;
-    let full_member_id = status(servers[0].url()).await.header.unwrap().member_id;
-
-    // The first member raises its alarm and dies. The others disarm the alarm after a waiting period.
-    volume.fill(MIN_FREE_BYTES / 4);
-    wait_writes_refused(&url).await;
-    servers[0].kill();
-    wait_writes_accepted(&url).await;
-    assert!(alarms(&url).await.is_empty());
-
-    // The member restarts with its disk still full, and raises the alarm again.
-    volume.fill(MIN_FREE_BYTES / 8);
-    servers[0].relaunch();
-    wait_writes_refused(&url).await;
-    assert_eq!(alarms(&url).await[0].member_id, full_member_id);
-
-    // A removed member never returns, so its alarm is disarmed without a waiting period.
-    servers[0].kill();
-    remove_member(&url, full_member_id).await;
-    wait_writes_accepted(&url).await;
-    assert!(alarms(&url).await.is_empty());
 }
 
 /// An incompressible value of 1 MiB.

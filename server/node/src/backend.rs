@@ -414,7 +414,7 @@ impl Backend for NodeBackend {
         let is_defragmenting = shared.counters.defragmenting.load(Ordering::Relaxed) > 0;
         shared.site.check_primary().is_ok()
             && !(stops_on_defrag && is_defragmenting)
-            && self.eviction().trouble().is_none()
+            && self.probe_problem().is_none()
     }
 
     fn eviction(&self) -> &Arc<Eviction> {
@@ -423,6 +423,10 @@ impl Backend for NodeBackend {
 
     fn health_problem(&self) -> Option<String> {
         health::problem(&self.shared)
+    }
+
+    fn probe_problem(&self) -> Option<String> {
+        health::probe_problem(&self.shared)
     }
 
     fn needs_credentials(&self) -> bool {

@@ -19,7 +19,9 @@ use crate::{raft::RaftInput, shared::Shared};
 /// Clients are sent away again after this time, and whenever the drain has lasted twice as long. A load balancer brings
 /// some of them back until it has noticed that the member is not ready.
 const SECOND_ROUND_AFTER: Duration = Duration::from_secs(5);
-/// A single member writes its log in the raft thread. After this many election timeouts without a tick, that hangs.
+/// A single member writes its log in the raft thread. After the first number of election timeouts without a tick its
+/// probes fail, and after the second it reports a hung disk.
+const BLOCKED_RAFT_ELECTION_TIMEOUTS: u32 = 2;
 const HUNG_RAFT_ELECTION_TIMEOUTS: u32 = 5;
 
 #[derive(Default)]
@@ -27,6 +29,10 @@ pub(crate) struct Health {
     pub eviction: Arc<Eviction>,
     state: Mutex<State>,
     needs_answers: watch::Sender<bool>,
+    /// See [`Verdict::quorum_lacks_space`].
+    pub quorum_lacks_space: watch::Sender<Option<bool>>,
+    /// The peers whose last answer to a probe came from a Cairn.
+    cairn_peers: Mutex<HashSet<u64>>,
 }
 
 #[derive(Default)]
@@ -34,8 +40,31 @@ struct State {
     verdict: Verdict,
     report: Report,
     updated_at: Option<Duration>,
-    /// When the drain began, and after how much of it the next round is due.
-    drain: Option<(Duration, Duration)>,
+    drain: Option<Drain>,
+}
+
+#[derive(Default)]
+struct Drain {
+    began: Duration,
+    /// After how much of it the next round is due.
+    round_due_after: Duration,
+    was_blocked: bool,
+    was_cut_off: bool,
+}
+
+impl Drain {
+    /// Whether a round is due now, by the time or because the trouble is worse than ever in this drain.
+    fn begins_round(&mut self, trouble: Trouble, now: Duration) -> bool {
+        let is_worse =
+            (trouble.is_blocked && !self.was_blocked) || (trouble.is_cut_off && !self.was_cut_off);
+        self.was_blocked |= trouble.is_blocked;
+        self.was_cut_off |= trouble.is_cut_off;
+        let is_due = now >= self.began + self.round_due_after;
+        if is_due {
+            self.round_due_after = SECOND_ROUND_AFTER.max(2 * self.round_due_after);
+        }
+        is_due || is_worse
+    }
 }
 
 /// Publishes the verdict of a tick.
@@ -43,11 +72,14 @@ pub(crate) fn publish(shared: &Shared, monitor: &Monitor) {
     let (health, now) = (&shared.health, shared.now());
     let mut verdict = monitor.verdict();
     // A superseded site serves reads and logins without a quorum.
-    verdict.is_draining &= !shared.site.is_superseded();
-    let needs_answers = monitor.needs_answers();
-    health
-        .needs_answers
-        .send_if_modified(|old| std::mem::replace(old, needs_answers) != needs_answers);
+    if shared.site.is_superseded() {
+        verdict = Verdict {
+            reason: verdict.reason,
+            ..Verdict::default()
+        };
+    }
+    send_if_changed(&health.needs_answers, monitor.needs_answers());
+    send_if_changed(&health.quorum_lacks_space, verdict.quorum_lacks_space);
 
     let mut state = health.state.lock();
     let previous = std::mem::replace(&mut state.verdict, verdict);
@@ -55,18 +87,17 @@ pub(crate) fn publish(shared: &Shared, monitor: &Monitor) {
     state.updated_at = Some(now);
     if verdict.is_draining {
         let trouble = Trouble {
-            is_blocked: verdict.is_blocked,
-            is_network: verdict.reason.is_some_and(Reason::is_network),
+            is_blocked: verdict.blocked_by.is_some(),
+            is_cut_off: verdict.blocked_by == Some(Reason::NoLeader),
+            has_slow_network: verdict.reason == Some(Reason::SlowNetwork),
         };
-        let is_worse = health.eviction.trouble().is_some_and(|old| {
-            (trouble.is_blocked && !old.is_blocked) || (trouble.is_network && !old.is_network)
+        let drain = state.drain.get_or_insert(Drain {
+            began: now,
+            ..Drain::default()
         });
-        let (began, due_after) = state.drain.get_or_insert((now, Duration::ZERO));
-        let is_due = now >= *began + *due_after;
-        if is_due {
-            *due_after = SECOND_ROUND_AFTER.max(2 * *due_after);
-        }
-        health.eviction.update(Some(trouble), is_due || is_worse);
+        health
+            .eviction
+            .update(Some(trouble), drain.begins_round(trouble, now));
     } else if state.drain.take().is_some() {
         let begins_round = false;
         health.eviction.update(None, begins_round);
@@ -88,6 +119,25 @@ pub(crate) fn publish(shared: &Shared, monitor: &Monitor) {
     }
 }
 
+fn send_if_changed<T: Copy + PartialEq>(sender: &watch::Sender<T>, value: T) {
+    sender.send_if_modified(|old| std::mem::replace(old, value) != value);
+}
+
+/// Records whether a peer is a Cairn.
+pub(crate) fn record_program(shared: &Shared, id: u64, is_cairn: bool) {
+    let published = shared.published.load();
+    let mut cairn_peers = shared.health.cairn_peers.lock();
+    cairn_peers.insert(id);
+    cairn_peers.retain(|peer| published.members.get(*peer).is_some() && (*peer != id || is_cairn));
+}
+
+/// Whether all voters are known to be Cairn.
+pub(crate) fn are_all_cairn(shared: &Shared) -> bool {
+    let (published, cairn_peers) = (shared.published.load(), shared.health.cairn_peers.lock());
+    let mut voters = published.members.voters();
+    voters.all(|voter| voter.id == shared.settings.member_id || cairn_peers.contains(&voter.id))
+}
+
 /// The reason, unless the whole cluster lacks a leader. The log has etcd's words for that.
 fn notable_reason(verdict: Verdict) -> Option<Reason> {
     verdict
@@ -103,18 +153,48 @@ fn explain(reason: Reason) -> &'static str {
         Reason::StalledApply => "it applies no entries, probably because its data disk hangs",
         Reason::SlowNetwork => "its network loses or delays packets, or it gets too little CPU",
         Reason::FarBehind => "it applies entries long after the others",
+        Reason::LowSpace => "its disk is nearly full",
     }
 }
 
 fn verdict(shared: &Shared) -> Verdict {
     let state = shared.health.state.lock();
-    let limit = HUNG_RAFT_ELECTION_TIMEOUTS * shared.settings.election_timeout;
-    let is_hung = state.updated_at.is_some_and(|at| shared.now() > at + limit)
-        && shared.published.load().members.len() == 1;
+    let is_hung_for = |timeouts: u32| {
+        let limit = timeouts * shared.settings.election_timeout;
+        let is_hung = state.updated_at.is_some_and(|at| shared.now() > at + limit)
+            && shared.published.load().members.len() == 1;
+        is_hung.then_some(Reason::HungDisk)
+    };
     Verdict {
-        reason: state.verdict.reason.or(is_hung.then_some(Reason::HungDisk)),
+        reason: state
+            .verdict
+            .reason
+            .or(is_hung_for(HUNG_RAFT_ELECTION_TIMEOUTS)),
+        blocked_by: state
+            .verdict
+            .blocked_by
+            .or(is_hung_for(BLOCKED_RAFT_ELECTION_TIMEOUTS)),
         ..state.verdict
     }
+}
+
+fn describe(reason: Reason, verdict: Verdict) -> String {
+    contract::health::status_error(&format!("{reason:?}"), explain(reason), verdict.is_draining)
+}
+
+/// The error for probes.
+pub(crate) fn probe_problem(shared: &Shared) -> Option<String> {
+    let verdict = verdict(shared);
+    // The verdict learns of a new leader a tick later than clients do.
+    let blocked_by = verdict
+        .blocked_by
+        .filter(|reason| *reason != Reason::NoLeader || shared.leader() == 0);
+    let reason = verdict
+        .reason
+        .filter(|_| verdict.is_draining)
+        .or(blocked_by)
+        .or(verdict.is_commit_hung.then_some(Reason::NoLeader))?;
+    Some(describe(reason, verdict))
 }
 
 /// The error for the member's status. Tools take a member with an error for unusable, so a slow one that keeps its
@@ -124,11 +204,7 @@ pub(crate) fn problem(shared: &Shared) -> Option<String> {
     let reason = verdict.reason.filter(|reason| {
         verdict.is_draining || matches!(reason, Reason::HungDisk | Reason::StalledApply)
     })?;
-    Some(contract::health::status_error(
-        &format!("{reason:?}"),
-        explain(reason),
-        verdict.is_draining,
-    ))
+    Some(describe(reason, verdict))
 }
 
 pub(crate) fn write_metrics(shared: &Shared, text: &mut Text) {
@@ -153,15 +229,19 @@ pub(crate) fn write_metrics(shared: &Shared, text: &mut Text) {
     );
 }
 
-/// This member's report, such as `well=true connected=true delay-us=1200 round-trip-us=300`. Readers ignore further fields.
+/// This member's report, such as `well=true connected=true delay-us=1200 round-trip-us=300 lacks-space=false links=2`.
+/// Readers ignore further fields. Cairn before 0.2.9 has only the first four.
 pub(crate) fn format_report(shared: &Shared) -> String {
     let report = shared.health.state.lock().report;
+    let traffic = shared.transport().map(|transport| transport.traffic());
     format!(
-        "well={} connected={} delay-us={} round-trip-us={}",
+        "well={} connected={} delay-us={} round-trip-us={} lacks-space={} links={}",
         report.is_well,
-        report.is_connected,
+        report.can_serve,
         report.delay.as_micros(),
-        report.round_trip.as_micros()
+        report.round_trip.as_micros(),
+        report.lacks_space,
+        traffic.iter().flatten().filter(|link| link.active).count()
     )
 }
 
@@ -169,7 +249,9 @@ fn parse_report(text: &str) -> Option<Report> {
     let field = |name| text.split(' ').find_map(|field| field.strip_prefix(name));
     Some(Report {
         is_well: field("well=")?.parse().ok()?,
-        is_connected: field("connected=")?.parse().ok()?,
+        can_serve: field("connected=")?.parse().ok()?,
+        lacks_space: field("lacks-space=") == Some("true"),
+        links: field("links=").map_or(Ok(0), str::parse).ok()?,
         round_trip: Duration::from_micros(field("round-trip-us=")?.parse().ok()?),
         delay: Duration::from_micros(field("delay-us=")?.parse().ok()?),
     })

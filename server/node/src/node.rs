@@ -510,7 +510,8 @@ fn spawn_member_tasks(
         compactions: config.compact_hash_check_time,
     };
     corruption::spawn(tasks, shared, corruption_checks);
-    tasks.spawn(disk::run(Arc::clone(shared), disk_policy));
+    tasks.spawn(disk::watch(Arc::clone(shared), disk_policy.clone()));
+    tasks.spawn(disk::keep_alarm(Arc::clone(shared), disk_policy));
     tasks.spawn(site::announce_promotion(Arc::clone(shared)));
 
     // The tasks of optional features.

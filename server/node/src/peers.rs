@@ -1,6 +1,7 @@
 //! Handles requests from peers, and sends requests to them.
 
 use std::{
+    cmp::Reverse,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -197,7 +198,7 @@ pub(crate) async fn forward_promotion_to_leader(
     Ok(members.iter().map(Member::to_proto).collect())
 }
 
-/// Transfers leadership to the healthy voter with the oldest connection. The others then need no election timeout to
+/// Transfers leadership to the best voter, or among equal ones to that with the oldest connection. The others then need no election timeout to
 /// notice that this member has stopped.
 pub(crate) async fn transfer_leadership(shared: &Shared) {
     if !shared.is_leader() {
@@ -212,13 +213,14 @@ pub(crate) async fn transfer_leadership(shared: &Shared) {
         .collect();
     let ranks = voter_ids.into_iter().map(|id| async move {
         let since = connected_since(shared, id)?;
-        let is_well = match health::ask(shared, id, shared.settings.tick).await {
-            Some(Answer::Report(report)) => report.is_well,
-            answer => answer == Some(Answer::NoReport),
-        };
-        Some((!is_well, since, id))
+        let answer = health::ask(shared, id, shared.settings.tick).await;
+        Some((
+            answer.unwrap_or(Answer::Down).rank_as_leader(),
+            Reverse(since),
+            id,
+        ))
     });
-    let Some((_, _, successor)) = join_all(ranks).await.into_iter().flatten().min() else {
+    let Some((_, _, successor)) = join_all(ranks).await.into_iter().flatten().max() else {
         info!("skipped leadership transfer: no other voter is reachable");
         return;
     };

@@ -133,6 +133,8 @@ pub(crate) enum RaftInput {
     Unsent(Vec<Entry>),
     /// What a member answered when it was asked for its health.
     PeerHealth(u64, Answer),
+    /// Whether this member's disk is nearly full, and whether the cluster has the alarm for that.
+    Space { is_low: bool, has_alarm: bool },
     /// A snapshot transfer has ended: the member's ID, and whether the transfer succeeded.
     SnapshotSent(u64, bool),
     /// A received snapshot whose data is durable. The ack is sent when raft has persisted or ignored it.
@@ -182,7 +184,7 @@ pub(crate) struct Pending {
     /// The sequence number of each WAL write in progress, oldest first.
     appends: VecDeque<u64>,
     taken: Taken,
-    /// Proposals that came back from the transport. They wait for a tick or a new leader, or they would spin.
+    /// Proposals that came back from the transport or a peer. They wait for a tick or a new leader, or they would spin.
     unsent: Vec<Proposal>,
     /// The waiter for a received snapshot, and the number of the WAL write that persists it. There is no number until
     /// raft produces that write.
@@ -256,12 +258,8 @@ impl Raft {
                     self.shared.record_early_election();
                 }
             }
-            RaftInput::Unsent(entries) => {
-                let proposals = entries
-                    .into_iter()
-                    .filter_map(|entry| self.pending.taken.restore(entry));
-                self.pending.unsent.extend(proposals);
-            }
+            RaftInput::Unsent(entries) => self.restore_proposals(entries),
+            RaftInput::Space { is_low, has_alarm } => self.monitor.record_space(is_low, has_alarm),
             RaftInput::PeerHealth(id, answer) => {
                 self.monitor.record_answer(id, answer, self.shared.now())
             }
@@ -290,6 +288,12 @@ impl Raft {
             }
             RaftInput::Stop => self.pending.must_stop = true,
         }
+    }
+
+    /// Takes entries that are in no log, and queues them again if their callers still wait.
+    fn restore_proposals(&mut self, entries: Vec<Entry>) {
+        let proposals = self.pending.taken.restore(entries);
+        self.pending.unsent.extend(proposals);
     }
 
     /// Stops the node on a fatal raft error. Any other error only drops a message, and is logged.
@@ -331,11 +335,14 @@ impl Raft {
         let status = self.driver.status();
         shared.revocations.forget_until(status.applied);
         self.pending.proposals.extend(self.pending.unsent.drain(..));
-        let lost = self.pending.taken.tick(
+        let mut lost = self.pending.taken.tick(
             shared.published.load().applied.term,
-            &status,
-            self.driver.relay_ticks(),
+            self.driver.return_ticks(),
         );
+        // An etcd accepts a proposal of any term, so it could apply a failed request after a later one.
+        if !lost.is_empty() && !health::are_all_cairn(shared) {
+            lost.clear();
+        }
         shared
             .counters
             .failed_proposals
@@ -460,6 +467,9 @@ impl Raft {
     }
 
     fn handle_output(&mut self, output: Output) {
+        if !output.returned.is_empty() {
+            self.restore_proposals(output.returned);
+        }
         if let Some(soft) = output.soft {
             let was_leader = self.shared.is_leader();
             self.shared.store_soft_state(soft);

@@ -183,6 +183,8 @@ pub(crate) struct WatchStream {
     watched_ranges: HashMap<i64, WatchedRange>,
     /// The state of the auth store (enabled, revision) at the last check of all watchers.
     checked_auth_state: Option<(bool, u64)>,
+    /// The revision of the store when the stream was opened.
+    first_revision: i64,
 }
 
 impl WatchStream {
@@ -205,6 +207,7 @@ impl WatchStream {
             trace_spans: HashMap::new(),
             watched_ranges: HashMap::new(),
             checked_auth_state: None,
+            first_revision: shared.published.load().view.revision(),
         }
     }
 
@@ -339,6 +342,12 @@ impl WatchHandle for WatchStream {
 
     fn progress(&mut self) {
         self.with_hub(|hub| hub.request_progress(self.stream_id));
+    }
+
+    fn prepare_to_resume(&mut self) {
+        if self.shared.published.load().view.compact_revision() > self.first_revision {
+            self.progress();
+        }
     }
 
     async fn next(&mut self) -> Option<Vec<WatchResponse>> {

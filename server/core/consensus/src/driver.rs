@@ -15,11 +15,13 @@ use crate::{
     codec,
     failover::Failover,
     fetch::Purpose,
+    forwarding::Forwarding,
     inflight::Inflight,
     logger,
     membership::Removals,
     reads::Reads,
     snapshots::{Installs, SnapshotRequests},
+    stalls::Stalls,
     store::LogStore,
 };
 
@@ -45,6 +47,8 @@ pub struct Driver {
     pub(crate) snapshot_installs: Installs,
     pub(crate) snapshot_requests: SnapshotRequests,
     pub(crate) failover: Failover,
+    pub(crate) forwarding: Forwarding,
+    pub(crate) stalls: Stalls,
     /// The soft state at the last poll, to detect a change.
     pub(crate) last_soft_state: SoftState,
     /// The hard state at the last poll, to detect a change.
@@ -118,6 +122,8 @@ impl Driver {
             snapshot_installs: Installs::default(),
             snapshot_requests: SnapshotRequests::default(),
             failover: Failover::default(),
+            forwarding: Forwarding::default(),
+            stalls: Stalls::default(),
             last_soft_state,
             last_hard_state,
             has_reported_soft_state: false,
@@ -141,6 +147,8 @@ impl Driver {
         self.has_ticked = true;
         self.evict_unneeded_entries();
         self.tick_failover();
+        self.expire_held_proposals();
+        self.tick_stalls();
         // A removed member leaves leadership to the others, unless the only remaining voter may still depend on it.
         let must_leave_leadership = self.removals.is_self_removed && !self.is_one_of_two_voters();
 
@@ -339,8 +347,16 @@ impl Driver {
             }
         }
 
+        // See `forwarding.rs`.
+        let is_returnable =
+            |entry: &Entry| entry.entry_type == raft::eraftpb::EntryType::EntryNormal;
         let message = Message {
             msg_type: MessageType::MsgPropose,
+            log_term: if entries.iter().all(is_returnable) {
+                raft.term
+            } else {
+                0
+            },
             from: self.node.raft.id,
             entries: entries.into(),
             ..Message::default()
@@ -363,7 +379,7 @@ impl Driver {
     }
 
     /// Why raft dropped a proposal.
-    fn dropped_proposal_error(&self) -> Error {
+    pub(crate) fn dropped_proposal_error(&self) -> Error {
         let raft = &self.node.raft;
         match raft.state {
             StateRole::Leader if raft.lead_transferee.is_some() => Error::Transferring,
@@ -439,9 +455,7 @@ impl Driver {
                 return self.step_empty_append(message);
             }
             MessageType::MsgSnapshot => return self.step_snapshot(message),
-            MessageType::MsgPropose if !self.accepts_forwarded_proposals() => {
-                return self.hold_proposal(message);
-            }
+            MessageType::MsgPropose => return self.step_proposal(message),
             MessageType::MsgRequestPreVote => {
                 self.step_pre_vote(message);
                 return Ok(());
@@ -451,9 +465,12 @@ impl Driver {
                 return Err(Error::NoLeader);
             }
             MessageType::MsgTimeoutNow if !self.may_campaign() => return Ok(()),
-            MessageType::MsgTimeoutNow => self.failover.transferred_term = message.term + 1,
+            MessageType::MsgTimeoutNow => self.forwarding.transferred_term = message.term + 1,
             MessageType::MsgRequestVote if message.context == raft::CAMPAIGN_TRANSFER => {
-                self.failover.transferred_term = message.term
+                self.forwarding.transferred_term = message.term
+            }
+            MessageType::MsgHeartbeat if self.is_write_hung() => {
+                return self.step_without_response(message, |_| true);
             }
             MessageType::MsgHeartbeat => self.repeat_lost_acknowledgement(&message),
             // This vote arrived before the write of its request was reported as persisted. Treat it as lost: raft-rs
@@ -471,11 +488,21 @@ impl Driver {
     /// An append that only announces a commit gets no response: that would repeat the acknowledgement of its entries. If
     /// that one was lost, the leader asks again after a heartbeat, with a commit index that is known here.
     fn step_empty_append(&mut self, append: Message) -> Result<(), Error> {
-        let (commit, message_count) = (self.commit(), self.node.raft.msgs.len());
+        let commit = self.commit();
+        self.step_without_response(append, |driver| driver.commit() > commit)
+    }
+
+    /// Steps a message, and drops raft's response if `is_dropped` says so afterwards.
+    fn step_without_response(
+        &mut self,
+        message: Message,
+        is_dropped: impl FnOnce(&Self) -> bool,
+    ) -> Result<(), Error> {
+        let message_count = self.node.raft.msgs.len();
         self.node
-            .step(append)
+            .step(message)
             .map_err(|_| self.dropped_proposal_error())?;
-        if self.commit() > commit {
+        if is_dropped(self) {
             self.node.raft.msgs.truncate(message_count);
         }
         Ok(())

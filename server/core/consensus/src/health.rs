@@ -1,53 +1,46 @@
 //! The one verdict on this member's health.
 //!
 //! A member first finds a symptom in its own measurements (`health/vitals.rs`). Only then does it ask its peers for their
-//! [`Report`]. It is unhealthy if a majority without it is well, and much faster. So no member leaves a cluster in which
-//! all are slow, and those that leave are always a minority. An unhealthy member keeps replicating and voting.
+//! [`Report`]. It drains its clients if a majority without it is much better off. So no member leaves a cluster in which
+//! all are slow. An unhealthy member keeps replicating and voting.
+//!
+//! A leader hands over only if it hangs. A slow one commits through its followers, and each new leader restarts the time
+//! of all leases.
 //!
 //! All limits are multiples of the tick or of the election timeout, which users raise for slow networks and disks.
 
 mod vitals;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use raft::StateRole;
 
 use self::vitals::Vitals;
-use crate::{Driver, ReadReady};
+use crate::{Driver, ReadReady, stalls::HUNG_AFTER};
 
 /// A member counts as slow if it takes this many times as long as others. An entry that waits behind another sync takes
 /// twice as long on an equal disk.
 const SLOWER_FACTOR: u32 = 4;
 /// A symptom must outlast this many ticks, so that a paused process first reads its messages.
 const MIN_SYMPTOM_TICKS: u32 = 3;
-/// Of the last round trips, this many must be late for a link to count as slow.
-const MIN_LATE_ROUND_TRIPS: u32 = 3;
-/// A peer's answer is late if it follows the previous one after more than this many ticks.
-const LATE_ANSWER_TICKS: u32 = 3;
-/// Each relapse doubles the time that a member must be well to recover, up to this many times.
-const MAX_RELAPSES: u32 = 5;
 
 // The following are numbers of election timeouts.
 /// Without a confirmed leader for this long, a member has none.
 const NO_LEADER_AFTER: u32 = 2;
-/// Without progress for this long, a disk or the apply thread hangs.
-const HUNG_AFTER: u32 = 2;
 /// This much time in slow writes makes a slow disk.
 const SLOW_DISK_AFTER: u32 = 3;
 /// This much time with committed entries that wait makes a member far behind.
 const BEHIND_AFTER: u32 = 2;
 /// A member that lags this much would only let requests time out.
 const BLOCKED_AFTER: u32 = 5;
-/// A drain ends after this long without a majority that is well. An election among the others is shorter.
+/// A drain ends after this long without a majority that is better off. An election among the others is shorter.
 const MAJORITY_LOST_AFTER: u32 = 3;
-/// A member that has found a leader again needs this long to measure that its round trips are late.
-const SLOW_NETWORK_AFTER: u32 = 4;
+/// Slowness comes and goes, so it must be gone for this long.
+const SLOW_PROBATION: u32 = 3;
 /// How long a peer's answer stays valid.
 const ANSWER_LIFETIME: u32 = 3;
 /// The pause between two attempts to transfer leadership. Each blocks writes for up to an election timeout.
 const TRANSFER_INTERVAL: u32 = 2;
-/// Relapses are forgotten after this long in good health.
-const RELAPSE_MEMORY: u32 = 300;
 
 /// Why a member is unhealthy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,39 +57,39 @@ pub enum Reason {
     SlowNetwork,
     /// It applies entries long after the others.
     FarBehind,
+    /// Its disk is nearly full.
+    LowSpace,
 }
 
 impl Reason {
     /// All reasons.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::NoLeader,
         Self::HungDisk,
         Self::SlowDisk,
         Self::StalledApply,
         Self::SlowNetwork,
         Self::FarBehind,
+        Self::LowSpace,
     ];
 
-    /// Whether the member has trouble reaching the others.
-    pub fn is_network(self) -> bool {
-        matches!(self, Self::NoLeader | Self::SlowNetwork)
-    }
-
-    /// For how many election timeouts this member alone must have the symptom. A common cause reaches members at
-    /// slightly different times.
-    fn confirmation(self) -> u32 {
+    /// For how long this member alone must have the symptom. A common cause reaches members at slightly different times.
+    fn confirmation(self, election_timeout: Duration) -> Duration {
         match self {
-            Self::NoLeader | Self::HungDisk => 0,
-            Self::SlowDisk => 1,
-            Self::StalledApply | Self::SlowNetwork | Self::FarBehind => 3,
+            Self::NoLeader | Self::HungDisk => Duration::ZERO,
+            Self::SlowDisk => election_timeout,
+            Self::StalledApply | Self::SlowNetwork | Self::FarBehind | Self::LowSpace => {
+                3 * election_timeout
+            }
         }
     }
 
-    /// For how many election timeouts the symptom must be gone. Slowness comes and goes.
-    fn probation(self) -> u32 {
+    /// For how long the symptom must be gone.
+    fn probation(self, election_timeout: Duration) -> Duration {
         match self {
-            Self::NoLeader | Self::FarBehind => 1,
-            Self::HungDisk | Self::SlowDisk | Self::StalledApply | Self::SlowNetwork => 10,
+            Self::NoLeader | Self::HungDisk | Self::LowSpace => election_timeout / 2,
+            Self::StalledApply | Self::FarBehind => election_timeout,
+            Self::SlowDisk | Self::SlowNetwork => SLOW_PROBATION * election_timeout,
         }
     }
 }
@@ -108,17 +101,25 @@ pub struct Verdict {
     pub reason: Option<Reason>,
     /// Whether its clients should move to the other members.
     pub is_draining: bool,
-    /// Whether it also cannot serve those that stay.
-    pub is_blocked: bool,
+    /// Why it cannot get a write committed and applied now, however the others fare.
+    pub blocked_by: Option<Reason>,
+    /// Whether its entries wait in vain for their commit, which is the fault of others.
+    pub is_commit_hung: bool,
+    /// Whether so many voters lack disk space that the rest is no quorum. `None` unless their answers are known.
+    pub quorum_lacks_space: Option<bool>,
 }
 
 /// What a member reports to a peer that asks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Whether it has no symptom, and could take the peer's clients.
+    /// Whether it has no symptom.
     pub is_well: bool,
-    /// Whether it reaches a quorum in time, and lacks at most a leader that does so too.
-    pub is_connected: bool,
+    /// Whether it has a leader and applies entries, if only slowly.
+    pub can_serve: bool,
+    /// Whether its disk is nearly full.
+    pub lacks_space: bool,
+    /// The number of members that it is connected to. The caller fills it in.
+    pub links: usize,
     /// How long it takes to write or apply an entry.
     pub delay: Duration,
     /// How long it takes to hear from the leader's quorum.
@@ -136,11 +137,25 @@ pub enum Answer {
     Down,
 }
 
+impl Answer {
+    /// Orders members as successors of the leader, the best one last: healthy, connected to most, and near the quorum.
+    pub fn rank_as_leader(self) -> impl Ord {
+        match self {
+            Self::Report(report) => (
+                report.can_serve,
+                report.is_well,
+                report.links,
+                Reverse(report.round_trip),
+            ),
+            Self::NoReport => (true, true, 0, Reverse(Duration::MAX)),
+            Self::Down => (false, false, 0, Reverse(Duration::MAX)),
+        }
+    }
+}
+
 struct Peer {
     answer: Answer,
     answered_at: Duration,
-    /// One bit for each of the last answers, set if it was late.
-    late_answers: u16,
 }
 
 /// A period of bad health.
@@ -162,8 +177,8 @@ pub struct Monitor {
     /// Since when, and for how many ticks, this member has had a symptom that the majority lacks.
     suspicion: Option<(Duration, u32)>,
     episode: Option<Episode>,
-    recovered_at: Option<Duration>,
-    relapses: u32,
+    lacks_space: bool,
+    has_space_alarm: bool,
     /// The time and the target of the last attempt to transfer leadership.
     last_transfer: Option<(Duration, u64)>,
     verdict: Verdict,
@@ -171,7 +186,7 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// Without `may_drain`, the verdict has only a reason, and only a leader that hangs transfers leadership.
+    /// Without `may_drain`, no verdict sends clients away.
     pub fn new(driver: &Driver, tick: Duration, may_drain: bool) -> Self {
         let election_timeout = tick * driver.config.election_ticks as u32;
         Self {
@@ -183,8 +198,8 @@ impl Monitor {
             peers: BTreeMap::new(),
             suspicion: None,
             episode: None,
-            recovered_at: None,
-            relapses: 0,
+            lacks_space: false,
+            has_space_alarm: false,
             last_transfer: None,
             verdict: Verdict::default(),
             report: Report::default(),
@@ -218,26 +233,19 @@ impl Monitor {
 
     /// Takes the answer of the member `id`.
     pub fn record_answer(&mut self, id: u64, answer: Answer, now: Duration) {
-        let previous = self.peers.get(&id);
-        let since = previous
-            .map(|peer| peer.answered_at)
-            .or(self.asks_since)
-            .unwrap_or(now);
-        // A long wait counts as several late answers, or the slowest links would take longest to notice.
-        let waits = now
-            .saturating_sub(since)
-            .div_duration_f64(LATE_ANSWER_TICKS * self.tick);
-        let late = MIN_LATE_ROUND_TRIPS.min(waits as u32);
-        let late_answers =
-            (previous.map_or(0, |peer| peer.late_answers) << late.max(1)) | ((1 << late) - 1);
+        let answered_at = now;
         self.peers.insert(
             id,
             Peer {
                 answer,
-                answered_at: now,
-                late_answers,
+                answered_at,
             },
         );
+    }
+
+    /// Takes whether this member's disk is nearly full, and whether the cluster has the alarm for that.
+    pub fn record_space(&mut self, lacks_space: bool, has_space_alarm: bool) {
+        (self.lacks_space, self.has_space_alarm) = (lacks_space, has_space_alarm);
     }
 
     /// Renews the verdict, after [`Driver::tick`]. It may request a read with `unique_ctx`, or transfer leadership.
@@ -245,11 +253,7 @@ impl Monitor {
         self.vitals.tick(driver, unique_ctx, now);
         let symptom = self.find_symptom(driver, now);
         let is_unconfirmed = self.vitals.unconfirmed_for(now) > self.election_timeout;
-        if symptom.is_some()
-            || is_unconfirmed
-            || self.vitals.has_late_round_trips()
-            || self.episode.is_some()
-        {
+        if symptom.is_some() || is_unconfirmed || self.episode.is_some() || self.has_space_alarm {
             self.asks_since.get_or_insert(now);
         } else {
             self.asks_since = None;
@@ -260,42 +264,44 @@ impl Monitor {
         if self.vitals.has_caught_up {
             self.update_episode(driver, symptom, now);
         }
-        let is_stuck = self.vitals.delay(now) >= BLOCKED_AFTER * self.election_timeout;
-        let hangs = matches!(symptom, Some(Reason::HungDisk | Reason::StalledApply));
-        let has_no_leader = symptom == Some(Reason::NoLeader);
-        let is_draining = self.may_drain && self.episode.is_some();
-        // These two are wrong however the others fare.
-        let is_disk_hung =
-            self.vitals.write_pending_for(now) >= BLOCKED_AFTER * self.election_timeout;
-        let plain_fault = is_disk_hung
-            .then_some(Reason::HungDisk)
-            .or(symptom.filter(|_| has_no_leader));
-        self.verdict = Verdict {
-            reason: self
-                .episode
-                .as_ref()
-                .map(|episode| episode.reason)
-                .or(plain_fault),
-            is_draining,
-            is_blocked: is_draining
-                && (has_no_leader || self.vitals.lag(now) >= BLOCKED_AFTER * self.election_timeout),
+        let limit = BLOCKED_AFTER * self.election_timeout;
+        let is_stuck = self.vitals.lag(now) >= limit;
+        let blocked_by = match symptom {
+            Some(Reason::NoLeader | Reason::HungDisk) => symptom,
+            Some(Reason::StalledApply) => symptom.filter(|_| is_stuck),
+            _ => is_stuck.then_some(Reason::FarBehind),
         };
+        // These two are wrong however the others fare.
+        let plain_fault = (self.vitals.write_pending_for >= limit)
+            .then_some(Reason::HungDisk)
+            .or(symptom.filter(|symptom| *symptom == Reason::NoLeader));
+        let episode_reason = self.episode.as_ref().map(|episode| episode.reason);
+        self.verdict = Verdict {
+            reason: episode_reason.or(plain_fault),
+            is_draining: self.may_drain && self.episode.is_some(),
+            blocked_by,
+            is_commit_hung: driver.is_commit_hung(),
+            quorum_lacks_space: self.judge_space(driver, now),
+        };
+
+        let can_serve = self.vitals.has_caught_up
+            && !is_unconfirmed
+            && blocked_by.is_none()
+            && symptom != Some(Reason::StalledApply);
         self.report = Report {
-            is_well: self.vitals.has_caught_up
-                && symptom.is_none()
-                && !is_unconfirmed
-                && self.episode.is_none(),
-            is_connected: self.episode.is_none()
-                && symptom.is_none_or(|reason| reason == Reason::NoLeader)
-                && self.reaches_quorum(driver, now),
-            delay: self.vitals.delay(now),
+            is_well: can_serve && symptom.is_none() && self.episode.is_none(),
+            can_serve,
+            lacks_space: self.lacks_space,
+            links: 0,
+            delay: self.vitals.delay(),
             round_trip: self.vitals.round_trip,
         };
-        driver.failover.is_unhealthy = self.episode.is_some();
+        driver.failover.campaigns_last =
+            self.episode.is_some() || self.vitals.round_trip > self.tick;
 
-        // A follower may need entries from the hung disk. No majority is well then, until another member leads.
-        let must_hand_over =
-            (is_draining && symptom.is_some()) || (hangs && (is_stuck || self.episode.is_some()));
+        // A follower may need entries from the hung disk. No majority is better off then, until another member leads.
+        let hangs = matches!(blocked_by, Some(Reason::HungDisk | Reason::StalledApply));
+        let must_hand_over = hangs && (self.episode.is_some() || self.vitals.delay() >= limit);
         if must_hand_over && driver.node.raft.state == StateRole::Leader {
             self.transfer_leadership(driver, now);
         }
@@ -303,30 +309,21 @@ impl Monitor {
 
     fn find_symptom(&self, driver: &Driver, now: Duration) -> Option<Reason> {
         let (vitals, timeout) = (&self.vitals, self.election_timeout);
-        if vitals.unconfirmed_for(now) >= NO_LEADER_AFTER * timeout {
+        if vitals.has_no_leader(now) {
             Some(Reason::NoLeader)
-        } else if vitals.write_pending_for(now) >= HUNG_AFTER * timeout {
+        } else if driver.is_write_hung() {
             Some(Reason::HungDisk)
         } else if vitals.time_in_slow_writes >= SLOW_DISK_AFTER * timeout {
             Some(Reason::SlowDisk)
         } else if vitals.apply_pending_for(now) >= HUNG_AFTER * timeout {
             Some(Reason::StalledApply)
-        } else if vitals.has_late_round_trips() && !self.reaches_quorum(driver, now) {
+        } else if vitals.has_late_round_trips() {
             Some(Reason::SlowNetwork)
+        } else if vitals.time_behind >= BEHIND_AFTER * timeout {
+            Some(Reason::FarBehind)
         } else {
-            (vitals.time_behind >= BEHIND_AFTER * timeout).then_some(Reason::FarBehind)
+            self.lacks_space.then_some(Reason::LowSpace)
         }
-    }
-
-    /// A late leader makes the round trips of all members late, but its followers still reach each other in time.
-    fn reaches_quorum(&self, driver: &Driver, now: Duration) -> bool {
-        let is_prompt = |peer: &Peer| {
-            peer.answer != Answer::Down && peer.late_answers.count_ones() < MIN_LATE_ROUND_TRIPS
-        };
-        self.count_voters(driver, |peer| {
-            !self.is_silent(peer, now) && peer.is_none_or(is_prompt)
-        }) + 1
-            >= quorum(driver)
     }
 
     fn update_episode(&mut self, driver: &Driver, symptom: Option<Reason>, now: Duration) {
@@ -335,27 +332,17 @@ impl Monitor {
             self.suspicion = None;
             return;
         };
-        // If this member leads, the others cannot be well until it has handed over.
-        let may_be_the_cause =
-            driver.node.raft.state == StateRole::Leader || self.episode.is_some();
-        let is_cut_off =
-            may_be_the_cause && reason.is_network() && !self.reaches_quorum(driver, now);
-        let is_better_off = |peer: Option<&Peer>| {
-            let is_connected = peer.is_some_and(
-                |peer| matches!(peer.answer, Answer::Report(report) if report.is_connected),
-            );
-            // A leader that is starved of CPU may not even get to read the answers.
-            let is_unheard = peer.is_none() && self.is_silent(peer, now);
-            (is_cut_off && (is_connected || is_unheard))
-                || self.is_better_off(peer, reason, symptom.is_some(), now)
-        };
-        let has_majority = self.count_voters(driver, is_better_off) >= quorum(driver);
+        let is_better_off = |id| self.is_better_off(id, reason, now);
+        let has_majority =
+            other_voters(driver).filter(|id| is_better_off(*id)).count() >= quorum(driver);
 
         if let Some(episode) = &mut self.episode {
-            let shortest = if is_cut_off { SLOW_NETWORK_AFTER } else { 0 };
-            let probation = timeout * (episode.reason.probation() << self.relapses).max(shortest);
+            let is_probation_over =
+                now > episode.last_symptom_at + episode.reason.probation(timeout);
+            // A further symptom that the others have too is no reason to go on.
+            let symptom = symptom.filter(|symptom| has_majority || *symptom == episode.reason);
             // A slow disk also lags, which must not hide the cause or shorten the probation.
-            if reason != Reason::FarBehind || now > episode.last_symptom_at + probation {
+            if has_majority && (reason != Reason::FarBehind || is_probation_over) {
                 episode.reason = reason;
             }
             if symptom == Some(episode.reason) {
@@ -364,11 +351,10 @@ impl Monitor {
             if has_majority {
                 episode.last_majority_at = now;
             }
-            if now > episode.last_symptom_at + probation
-                || now > episode.last_majority_at + MAJORITY_LOST_AFTER * timeout
-            {
+            let has_recovered =
+                symptom.is_none() && is_probation_over && self.vitals.is_up_to_date(now);
+            if has_recovered || now > episode.last_majority_at + MAJORITY_LOST_AFTER * timeout {
                 self.episode = None;
-                self.recovered_at = Some(now);
             }
             return;
         }
@@ -377,18 +363,10 @@ impl Monitor {
         if !has_majority {
             return;
         }
-        if ticks < MIN_SYMPTOM_TICKS || now < since + reason.confirmation() * timeout {
+        if ticks < MIN_SYMPTOM_TICKS || now < since + reason.confirmation(timeout) {
             self.suspicion = Some((since, ticks + 1));
             return;
         }
-        let is_relapse = self
-            .recovered_at
-            .is_some_and(|at| now < at + RELAPSE_MEMORY * timeout);
-        self.relapses = if is_relapse {
-            MAX_RELAPSES.min(self.relapses + 1)
-        } else {
-            0
-        };
         self.episode = Some(Episode {
             reason,
             last_symptom_at: now,
@@ -396,63 +374,68 @@ impl Monitor {
         });
     }
 
-    /// Whether clients would fare better at this peer.
-    fn is_better_off(
-        &self,
-        peer: Option<&Peer>,
-        reason: Reason,
-        has_symptom: bool,
-        now: Duration,
-    ) -> bool {
-        // A member that is cut off cannot know more. If the others are gone, their clients come back.
-        if reason == Reason::NoLeader && has_symptom && self.is_silent(peer, now) {
+    /// Whether clients would fare better at the peer `id`.
+    fn is_better_off(&self, id: u64, reason: Reason, now: Duration) -> bool {
+        let is_known = (self.episode.as_ref()).is_some_and(|episode| episode.reason == reason);
+        // A member that is cut off cannot know more, and lost answers are a part of a slow network.
+        if self.is_silent(id, now)
+            && (reason == Reason::NoLeader
+                || (reason == Reason::SlowNetwork && self.episode.is_some()))
+        {
             return true;
         }
-        let is_faster = |delay: Duration| {
-            self.episode.is_some() || delay.saturating_mul(SLOWER_FACTOR) <= self.vitals.delay(now)
-        };
-        let recent =
-            peer.filter(|peer| now <= peer.answered_at + ANSWER_LIFETIME * self.election_timeout);
-        match recent.map(|peer| peer.answer) {
-            Some(Answer::Report(report))
-                if reason == Reason::SlowNetwork && self.episode.is_none() =>
-            {
-                report.is_well
-                    && report.round_trip.saturating_mul(SLOWER_FACTOR) <= self.vitals.round_trip
+        let is_faster =
+            |theirs: Duration, own| is_known || theirs.saturating_mul(SLOWER_FACTOR) <= own;
+        let delay = self.vitals.delay();
+        match (self.answer_of(id, now), reason) {
+            (Some(Answer::Report(report)), Reason::NoLeader) => report.can_serve,
+            (Some(Answer::Report(report)), Reason::HungDisk | Reason::StalledApply) => {
+                report.can_serve && is_faster(report.delay, delay)
             }
-            // If the peer's answers are late too, the leader is slow, and this member's answer may be on its way.
-            Some(Answer::Report(report))
-                if reason == Reason::NoLeader && self.episode.is_none() =>
-            {
-                report.is_well
-                    && (report.round_trip <= vitals::LATE_TICKS * self.tick
-                        || self.vitals.unconfirmed_for(now)
-                            >= BLOCKED_AFTER * self.election_timeout)
+            (Some(Answer::Report(report)), Reason::SlowDisk | Reason::FarBehind) => {
+                report.is_well && is_faster(report.delay, delay)
             }
-            Some(Answer::Report(report)) => {
-                report.is_well && (reason.is_network() || is_faster(report.delay))
+            (Some(Answer::Report(report)), Reason::SlowNetwork) => {
+                report.is_well && is_faster(report.round_trip, self.vitals.round_trip)
             }
-            Some(Answer::NoReport) => {
-                !reason.is_network() && is_faster(self.vitals.commit_time(now))
-            }
-            Some(Answer::Down) => false,
-            // Lost answers are a part of this symptom.
-            None => reason == Reason::SlowNetwork && self.episode.is_some(),
+            (Some(Answer::Report(report)), Reason::LowSpace) => report.is_well,
+            (Some(Answer::NoReport), Reason::LowSpace) => true,
+            (Some(Answer::NoReport), Reason::NoLeader | Reason::SlowNetwork) => false,
+            (Some(Answer::NoReport), _) => is_faster(self.vitals.commit_time(now), delay),
+            (Some(Answer::Down) | None, _) => false,
         }
     }
 
-    fn is_silent(&self, peer: Option<&Peer>, now: Duration) -> bool {
-        let since = peer.map(|peer| peer.answered_at).or(self.asks_since);
-        since.is_some_and(|since| now >= since + self.election_timeout)
+    /// A voter that does not answer counts as one with space: refusing writes would not bring it back.
+    fn judge_space(&self, driver: &Driver, now: Duration) -> Option<bool> {
+        self.asks_since?;
+        let raft = &driver.node.raft;
+        let mut with_space = usize::from(raft.promotable() && !self.lacks_space);
+        for id in other_voters(driver) {
+            with_space += match self.answer_of(id, now) {
+                Some(Answer::Report(report)) => usize::from(!report.lacks_space),
+                None if !self.is_silent(id, now) => return None,
+                _ => 1,
+            };
+        }
+        // A joining member knows no voters yet.
+        self.vitals
+            .has_caught_up
+            .then_some(with_space < quorum(driver))
     }
 
-    fn count_voters(&self, driver: &Driver, counts: impl Fn(Option<&Peer>) -> bool) -> usize {
-        let raft = &driver.node.raft;
-        let voters = raft.prs().conf().voters().ids();
-        voters
-            .iter()
-            .filter(|id| *id != raft.id && counts(self.peers.get(id)))
-            .count()
+    fn answer_of(&self, id: u64, now: Duration) -> Option<Answer> {
+        let peer = self.peers.get(&id)?;
+        (now <= peer.answered_at + ANSWER_LIFETIME * self.election_timeout).then_some(peer.answer)
+    }
+
+    fn is_silent(&self, id: u64, now: Duration) -> bool {
+        let since = self
+            .peers
+            .get(&id)
+            .map(|peer| peer.answered_at)
+            .or(self.asks_since);
+        since.is_some_and(|since| now >= since + self.election_timeout)
     }
 
     fn transfer_leadership(&mut self, driver: &mut Driver, now: Duration) {
@@ -462,32 +445,33 @@ impl Monitor {
         {
             return;
         }
-        let status = driver.status();
-        // A transfer must finish within an election timeout, which a bad network may never allow.
-        let has_failed = self
+        // A target that has just failed to take over comes last.
+        let failed_target = self
             .last_transfer
-            .is_some_and(|(at, _)| now < at + 2 * TRANSFER_INTERVAL * self.election_timeout);
-        if has_failed && self.verdict.reason.is_some_and(Reason::is_network) {
-            return driver
-                .node
-                .raft
-                .become_follower(status.term, raft::INVALID_ID);
-        }
-        let candidates = status.peers.iter().filter(|peer| {
-            let is_fit = match self.peers.get(&peer.id).map(|peer| peer.answer) {
-                Some(Answer::Report(report)) => report.is_well || report.is_connected,
-                _ => peer.matched >= status.commit,
+            .filter(|(at, _)| now < *at + 2 * TRANSFER_INTERVAL * self.election_timeout)
+            .map(|(_, id)| id);
+        let status = driver.status();
+        let candidates = status.peers.iter().filter_map(|peer| {
+            let answer = self.answer_of(peer.id, now)?;
+            let is_fit = match answer {
+                Answer::Report(report) => report.can_serve,
+                Answer::NoReport => peer.matched >= status.commit,
+                Answer::Down => false,
             };
-            is_fit && peer.id != status.id && !peer.is_learner && peer.recent_active
+            let rank = (Some(peer.id) != failed_target, answer.rank_as_leader());
+            (is_fit && !peer.is_learner && peer.recent_active).then_some((rank, peer.id))
         });
-        let last_target = self.last_transfer.map(|(_, id)| id);
-        if let Some(best) =
-            candidates.max_by_key(|peer| (Some(peer.id) != last_target, peer.matched))
-        {
-            self.last_transfer = Some((now, best.id));
-            driver.transfer_leader(best.id);
+        if let Some((_, best)) = candidates.max() {
+            self.last_transfer = Some((now, best));
+            driver.transfer_leader(best);
         }
     }
+}
+
+fn other_voters(driver: &Driver) -> impl Iterator<Item = u64> {
+    let raft = &driver.node.raft;
+    let ids = raft.prs().iter().map(|(id, _)| *id);
+    ids.filter(|id| *id != raft.id && raft.prs().conf().voters().contains(*id))
 }
 
 fn quorum(driver: &Driver) -> usize {

@@ -2,7 +2,7 @@
 //!
 //! Owns: the raft-rs node in its asynchronous mode, the conversion between etcd's messages and those of raft-rs, the
 //! entry cache, the election timer, the validation of incoming messages, the steps of sending and receiving a snapshot,
-//! fast failover, and the verdict on this member's health.
+//! fast failover, the way of forwarded proposals, and the verdict on this member's health.
 //!
 //! Must never know: sockets, files, threads, real time, async runtimes, what an entry's or a snapshot's data mean.
 //!
@@ -18,6 +18,7 @@ mod driver;
 mod error;
 mod failover;
 mod fetch;
+mod forwarding;
 pub mod health;
 mod inflight;
 mod logger;
@@ -25,6 +26,7 @@ mod membership;
 mod outputs;
 mod reads;
 mod snapshots;
+mod stalls;
 mod store;
 mod terms;
 mod types;

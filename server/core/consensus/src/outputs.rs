@@ -23,6 +23,7 @@ impl Driver {
         self.reads.pass_to_raft(&mut self.node);
         let mut output = Output {
             install: self.take_snapshot_to_install(),
+            returned: mem::take(&mut self.forwarding.returned),
             ..Output::default()
         };
         let soft = self.soft_state();

@@ -11,6 +11,7 @@ mod membership;
 mod reads;
 mod replication;
 mod snapshots;
+mod stalls;
 
 /// The server moves the driver to the raft thread, so it must be `Send`.
 #[test]

@@ -101,6 +101,9 @@ pub struct Output {
     pub apply: Vec<Entry>,
     /// Reads that may be served once their index is applied.
     pub reads: Vec<ReadReady>,
+    /// Entries of [`crate::Driver::propose`] that another member has returned. They are in no log, and may be proposed
+    /// again.
+    pub returned: Vec<Entry>,
     /// Set when leader, role or term changed, and in the first output.
     pub soft: Option<SoftState>,
     /// Entries to be read from the log. Answer with [`crate::Driver::report_fetched`].

@@ -183,6 +183,8 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn eviction(&self) -> &Arc<Eviction>;
     /// Describes why this member is unhealthy, if it is.
     fn health_problem(&self) -> Option<String>;
+    /// Why probes must fail, if they must: this member drains its clients, or could not get a write committed.
+    fn probe_problem(&self) -> Option<String>;
     /// Whether calls must identify their user, because authentication is enabled. Cheap to read.
     fn needs_credentials(&self) -> bool;
     /// Waits until this member has applied every entry that was committed when the call began.
@@ -427,6 +429,9 @@ pub trait WatchHandle: Send + 'static {
     fn cancel(&mut self, watch_id: i64);
     /// Asks for a progress response once every watcher of the stream is synced.
     fn progress(&mut self);
+    /// The stream is about to end. Sends a progress response if an idle watcher might otherwise resume at a compacted
+    /// revision.
+    fn prepare_to_resume(&mut self);
     /// The next responses, at least one; `None` when the server ends the stream. Cancel-safe: a
     /// future that is dropped loses no response.
     fn next(&mut self) -> impl Future<Output = Option<Vec<framed::WatchResponse>>> + Send;

@@ -98,11 +98,7 @@ impl<B: ClusterBackend> Cluster for ClusterService<B> {
         &self,
         request: Request<MemberListRequest>,
     ) -> Result<Response<MemberListResponse>, Status> {
-        if request.get_ref().linearizable {
-            gate::admit_unless_learner(&self.backend, request.metadata()).await?;
-        } else {
-            gate::admit_even_if_blocked(&self.backend, request.metadata()).await?;
-        }
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
         let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
         let linearizable = request.into_inner().linearizable;
         let members = self.backend.member_list(&caller, linearizable).await;

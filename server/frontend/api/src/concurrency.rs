@@ -358,20 +358,9 @@ impl<B: KvBackend + LeaseBackend> QueueEntry<B> {
             .hold_blocked_request(bytes)
             .map_err(|_| Error::TooManyRequests)?;
         let last_earlier_revision = self.create_revision - 1;
-        // Otherwise the caller would get the lock without learning of it.
-        let blocked = self
-            .caller_backend
-            .backend
-            .eviction()
-            .next_round(|trouble| trouble.is_blocked);
-        tokio::select! {
-            turn = self.caller_backend.wait_turn(&self.prefix, last_earlier_revision) => turn,
-            () = blocked => {
-                // A late deletion could hit the lock that the caller has taken through another member by then.
-                self.delete_key_on_drop = false;
-                Err(Error::MemberUnhealthy)
-            }
-        }
+        self.caller_backend
+            .wait_turn(&self.prefix, last_earlier_revision)
+            .await
     }
 
     /// Keeps the key: the caller is first in the queue and is about to get its response.

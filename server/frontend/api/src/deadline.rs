@@ -8,8 +8,13 @@ use tonic::Status;
 /// The header with the client's timeout.
 pub(crate) const TIMEOUT_HEADER: &str = "grpc-timeout";
 
-/// Converts a `grpc-timeout` value, which is digits followed by a unit, to a deadline.
+/// Converts a `grpc-timeout` value to a deadline.
 pub(crate) fn from_timeout_header(timeout: &[u8]) -> Option<Instant> {
+    Instant::now().checked_add(parse_timeout(timeout)?)
+}
+
+/// Parses a `grpc-timeout` value, which is digits followed by a unit.
+pub(crate) fn parse_timeout(timeout: &[u8]) -> Option<Duration> {
     let (unit, number) = timeout.split_last()?;
     let number: u64 = str::from_utf8(number).ok()?.parse().ok()?;
     let duration = match unit {
@@ -21,7 +26,7 @@ pub(crate) fn from_timeout_header(timeout: &[u8]) -> Option<Instant> {
         b'n' => Duration::from_nanos(number),
         _ => return None,
     };
-    Instant::now().checked_add(duration)
+    Some(duration)
 }
 
 /// Waits for a call until its deadline. A write that is already in the raft log is still applied after the deadline.

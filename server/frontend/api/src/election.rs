@@ -146,8 +146,7 @@ impl<B: KvBackend + LeaseBackend> Election for ElectionService<B> {
         request: Request<LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
         let caller_backend = self.caller_backend(&request).await?;
-        let must_end = RaftLeaderMonitor::new(&self.backend, request.metadata())
-            .wait_or_evict(&self.backend, |_| true);
+        let must_end = RaftLeaderMonitor::new(&self.backend, request.metadata()).wait();
         let prefix = queue_prefix(&request.into_inner().name);
         let memory_hold = self
             .backend

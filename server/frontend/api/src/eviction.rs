@@ -1,51 +1,46 @@
 //! How an unhealthy member moves its clients to the others, and still serves those that know no other.
 //!
-//! A GOAWAY alone moves no client that balances its calls: it reconnects at once. A closed port would, but it also locks
-//! out diagnosis, and clients with one endpoint. So:
+//! It refuses each call of etcd's Go client for [`PATIENCE`], with the error on which that client tries its next
+//! endpoint. If most calls keep coming back, the client has no other endpoint, and its connection is served as before.
 //!
-//! 1. In rounds, all connections get a GOAWAY, and watches end with an error after which clients resume them.
-//! 2. A new connection waits for [`HANDSHAKE_DELAY`]. Clients use their other members meanwhile. gRPC's C core, as in
-//!    Python, connects to its next address and stays there.
-//! 3. Go and Java use the connection again. Its first call is refused so that they retry it, with another GOAWAY.
-//! 4. If that same call comes back on a new connection, its client has no other member, and is served.
-//!
-//! Step 4 is a guess. A wrong one costs a retry, or gives a call the service that etcd would give it.
+//! In rounds, it also asks gRPC's libraries to reconnect, which moves those behind a load balancer, and it ends the
+//! watches of clients that resume them. A client that would report any of this to its application is left alone.
 
 use std::{
-    collections::VecDeque,
+    collections::{HashMap, VecDeque},
     hash::{DefaultHasher, Hash, Hasher},
     net::IpAddr,
     sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
 use http::{HeaderMap, HeaderValue};
-use http2::{Admission, Head};
+use http2::Head;
 use tokio::{sync::watch, time::Instant};
-use tonic::Status;
+use tonic::{Status, metadata::MetadataMap};
 
 use crate::{deadline, gate::API_VERSION_KEY};
 
-/// Longer than the 250 ms after which gRPC tries its next address, and shorter than the dial timeouts of tools.
-pub const HANDSHAKE_DELAY: Duration = Duration::from_millis(400);
-/// A call with a shorter timeout cannot wait for two new connections.
-const SHORT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Go's client waits this long before its first retry, but only if it has a single endpoint.
-const GO_BACKOFF: Duration = Duration::from_millis(25);
-/// A call that has waited for its connection follows the handshake within this time. Go's client tries again if it is
-/// late, so its limit can be tight.
-const GO_WAKE_UP: Duration = Duration::from_millis(20);
-const JAVA_WAKE_UP: Duration = Duration::from_millis(200);
-/// How long a refused call is remembered, and how many are.
-const REFUSAL_LIFETIME: Duration = Duration::from_secs(2);
-const MAX_REFUSALS: usize = 16_384;
-/// The only error after which etcd's Go client repeats a write. It does so many times, and gRPC itself only once.
+/// How long a call is refused. Go's client makes about eight attempts meanwhile, which hardly all reach one of several
+/// members.
+const PATIENCE: Duration = Duration::from_millis(100);
+/// A call is refused for at most one in this many parts of its timeout.
+const PATIENCE_DIVISOR: u32 = 10;
+/// How long a refused call is remembered: longer than any round trip on which a client can work.
+const REFUSAL_LIFETIME: Duration = Duration::from_secs(10);
+/// Maximum number of remembered calls. Further ones are served.
+const MAX_REFUSALS: usize = 1 << 16;
+/// How long a blocked member lets a new connection wait. gRPC tries the next address of a name after 250 ms.
+const HANDSHAKE_DELAY: Duration = Duration::from_millis(400);
+/// The only error after which etcd's Go client repeats a write.
 const GO_RETRY_MESSAGE: &str = "there is no connection available";
 /// `cairn grpc-proxy` sends this header while it has another member to try. It comes back with a refusal.
 const REDIRECT_HEADER: &str = "cairn-redirect";
+const GO_TOKEN_KEY: &str = "token";
+const USER_AGENT: &str = "user-agent";
 /// The calls that any member can answer. Others are meant for this one.
 const MOVABLE_PATHS: [&[u8]; 7] = [
     b"/etcdserverpb.KV/",
@@ -56,38 +51,18 @@ const MOVABLE_PATHS: [&[u8]; 7] = [
     b"/v3lockpb.",
     b"/v3electionpb.",
 ];
-const STREAM_METHODS: [&[u8]; 4] = [b"/Watch", b"/LeaseKeepAlive", b"/RangeStream", b"/Observe"];
+/// The streams among them that Go's client does not repeat at once. Lease renewals also need no disk.
+const UNREPEATED_METHODS: [&[u8]; 3] = [b"/LeaseKeepAlive", b"/RangeStream", b"/Observe"];
 
 /// What is wrong with a member that drains its clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Trouble {
     /// Whether requests that need raft would only time out.
     pub is_blocked: bool,
-    /// Whether the way to the leader is affected. Otherwise lease renewals work, because they need no disk.
-    pub is_network: bool,
-}
-
-/// What identifies a call and its retries.
-#[derive(Clone, Copy)]
-struct Call {
-    /// The hash of the client's address, the path and the body. All streams of a method have the same.
-    hash: u64,
-    deadline: Option<Instant>,
-    at: Instant,
-    /// Whether it seems to have waited for its connection.
-    has_waited: bool,
-    /// Whether its client repeats it after [`GO_RETRY_MESSAGE`].
-    is_go_unary: bool,
-}
-
-impl Call {
-    /// Whether this call has kept the deadline of `old`. An equal new call has moved it by the time between the two.
-    fn has_deadline_of(&self, old: &Self) -> bool {
-        let deadlines = self.deadline.zip(old.deadline);
-        deadlines.is_some_and(|(new, first)| {
-            new.max(first) - new.min(first) <= (self.at - old.at).min(HANDSHAKE_DELAY) / 2
-        })
-    }
+    /// Whether lease renewals would too, because no leader answers.
+    pub is_cut_off: bool,
+    /// Whether a new connection could cost a client seconds.
+    pub has_slow_network: bool,
 }
 
 /// Whether a member drains its clients.
@@ -97,7 +72,7 @@ pub struct Eviction {
     is_draining: AtomicBool,
     /// Receivers are notified only of rounds.
     trouble: watch::Sender<Option<Trouble>>,
-    refusals: Mutex<VecDeque<Call>>,
+    refusals: Mutex<Refusals>,
 }
 
 impl Eviction {
@@ -108,6 +83,9 @@ impl Eviction {
             *current = trouble;
             begins_round
         });
+        if trouble.is_none() {
+            *self.refusals() = Refusals::default();
+        }
     }
 
     /// `None` unless the member drains its clients.
@@ -119,239 +97,273 @@ impl Eviction {
     }
 
     /// Completes at the first round after this call whose trouble `matters`.
-    pub fn next_round(
+    pub fn next_round<F: Fn(Trouble) -> bool + Send>(
         &self,
-        matters: fn(Trouble) -> bool,
-    ) -> impl Future<Output = ()> + Send + use<> {
+        matters: F,
+    ) -> impl Future<Output = ()> + Send + use<F> {
         let mut rounds = self.trouble.subscribe();
         async move {
             while rounds.changed().await.is_ok() {
-                if rounds.borrow().is_some_and(matters) {
+                if rounds.borrow().is_some_and(&matters) {
                     return;
                 }
             }
             std::future::pending().await
         }
     }
+
+    fn refusals(&self) -> MutexGuard<'_, Refusals> {
+        self.refusals.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Whether a client opens a stream again by itself: etcd's Go client, jetcd, and Cairn's own.
+pub(crate) fn resumes_streams(metadata: &MetadataMap) -> bool {
+    let agent = metadata
+        .get(USER_AGENT)
+        .and_then(|agent| agent.to_str().ok());
+    metadata.contains_key(API_VERSION_KEY)
+        || metadata.contains_key(REDIRECT_HEADER)
+        || agent.is_some_and(|agent| agent.starts_with("cairn") || agent.contains("grpc-java"))
+}
+
+/// Whether a client resumes a watch without a loss. Go's client first logs in again, and gives up if that times out.
+pub(crate) fn resumes_watches(metadata: &MetadataMap) -> bool {
+    let logs_in = metadata.contains_key(API_VERSION_KEY)
+        && metadata.contains_key(GO_TOKEN_KEY)
+        && !metadata.contains_key(REDIRECT_HEADER);
+    resumes_streams(metadata) && !logs_in
+}
+
+/// One attempt of a call.
+#[derive(Clone, Copy)]
+struct Attempt {
+    /// The hash of the client's address, the path and the body.
+    hash: u64,
+    at: Instant,
+    timeout: Option<Duration>,
+}
+
+/// What is known of a call.
+#[derive(Debug, PartialEq, Eq)]
+enum Standing {
+    New,
+    Repeated,
+    /// It has come back for long enough, or cannot be remembered.
+    Due,
+}
+
+/// The first attempts of the calls that were refused lately.
+#[derive(Default)]
+struct Refusals {
+    first_attempts: HashMap<u64, Attempt>,
+    oldest_first: VecDeque<(Instant, u64)>,
+}
+
+impl Refusals {
+    fn record(&mut self, attempt: Attempt) -> Standing {
+        while let Some(&(at, hash)) = self.oldest_first.front()
+            && at + REFUSAL_LIFETIME < attempt.at
+        {
+            self.oldest_first.pop_front();
+            self.first_attempts.remove(&hash);
+        }
+        let Some(first) = self.first_attempts.get_mut(&attempt.hash) else {
+            if self.oldest_first.len() == MAX_REFUSALS {
+                return Standing::Due;
+            }
+            self.oldest_first.push_back((attempt.at, attempt.hash));
+            self.first_attempts.insert(attempt.hash, attempt);
+            return Standing::New;
+        };
+
+        // A retry has used up some of its timeout, and an equal new call has not. Without a timeout both look the same.
+        first.timeout = first.timeout.max(attempt.timeout);
+        let is_due = match first.timeout.zip(attempt.timeout) {
+            Some((whole, left)) => whole - left >= PATIENCE.min(whole / PATIENCE_DIVISOR),
+            None => attempt.at >= first.at + PATIENCE,
+        };
+        if is_due {
+            Standing::Due
+        } else {
+            Standing::Repeated
+        }
+    }
 }
 
 /// One connection of a client.
 pub struct Visit {
-    /// The member's state.
-    pub eviction: Arc<Eviction>,
+    eviction: Arc<Eviction>,
+    /// Sees the rounds since the connection was accepted.
+    rounds: watch::Receiver<Option<Trouble>>,
     address: Option<IpAddr>,
-    /// Whether the client has shown that it knows no other member.
-    may_stay: AtomicBool,
-    /// Whether it has made a call during a drain.
-    has_called: AtomicBool,
+    /// Whether the client is one of gRPC's own libraries, which lose no call when they are asked to reconnect.
+    can_reconnect: OnceLock<bool>,
+    /// The calls that were refused, and those that kept coming back.
+    refused_calls: AtomicU64,
+    returned_calls: AtomicU64,
 }
 
 impl Visit {
     /// For a connection that has just been accepted from `address`.
     pub fn new(eviction: Arc<Eviction>, address: Option<IpAddr>) -> Self {
         Self {
+            rounds: eviction.trouble.subscribe(),
             eviction,
             address,
-            may_stay: AtomicBool::new(false),
-            has_called: AtomicBool::new(false),
+            can_reconnect: OnceLock::new(),
+            refused_calls: AtomicU64::new(0),
+            returned_calls: AtomicU64::new(0),
         }
+    }
+
+    /// How long to wait before the HTTP/2 handshake. That costs nothing at a member that could not answer anyway.
+    pub fn handshake_delay(&self) -> Option<Duration> {
+        let is_blocked = self.eviction.trouble()?.is_blocked;
+        is_blocked.then_some(HANDSHAKE_DELAY)
+    }
+
+    /// Whether the member drains, and has had a round since it accepted the connection.
+    pub fn has_met_round(&self) -> bool {
+        self.eviction.trouble().is_some() && self.rounds.has_changed().unwrap_or(false)
     }
 
     /// Completes when the connection is to get a GOAWAY. Call it at the handshake.
     pub fn end(self: Arc<Self>) -> impl Future<Output = ()> + Send {
-        let round = self.eviction.next_round(|_| true);
-        // Even the refusals of such a member are late. So no connection stays open to attract a call.
-        let is_late = self
-            .eviction
-            .trouble()
-            .is_some_and(|trouble| trouble.is_network && !trouble.is_blocked);
-        async move {
-            if is_late {
-                Box::pin(tokio::time::sleep(GO_WAKE_UP)).await;
-            }
-            if !is_late || self.has_called.load(Relaxed) {
-                round.await;
-            }
-        }
+        Arc::clone(&self.eviction).next_round(move |trouble| {
+            self.can_reconnect.get() == Some(&true) && !trouble.has_slow_network
+        })
     }
 
-    /// Decides on a request of this connection.
-    pub fn admit(&self, head: &Head, body: &[u8], connection_age: Duration) -> Admission {
-        if !self.eviction.is_draining.load(Relaxed) || self.may_stay.load(Relaxed) {
-            return Admission::Serve;
-        }
-        self.has_called.store(true, Relaxed);
+    /// The gRPC status with which a request of this connection is refused, if it is.
+    pub fn refusal(&self, head: &Head, body: &[u8]) -> Option<Box<HeaderMap>> {
         let header = |name: &str| {
             head.fields()
                 .find(|(key, _)| *key == name.as_bytes())
                 .map(|(_, value)| value)
         };
-        let mut status = Box::new(HeaderMap::new());
-        if header(REDIRECT_HEADER).is_some()
-            && crate::status::from_error(state::Error::MemberUnhealthy)
-                .add_header(&mut status)
-                .is_ok()
-        {
-            status.insert(REDIRECT_HEADER, HeaderValue::from_static("true"));
-            return Admission::Fail(status);
+        self.can_reconnect.get_or_init(|| {
+            String::from_utf8_lossy(header(USER_AGENT).unwrap_or_default()).contains("grpc-")
+        });
+        if !self.eviction.is_draining.load(Relaxed) {
+            return None;
+        }
+
+        let mut headers = Box::new(HeaderMap::new());
+        if header(REDIRECT_HEADER).is_some() {
+            let status = crate::status::from_error(state::Error::MemberUnhealthy);
+            headers.insert(REDIRECT_HEADER, HeaderValue::from_static("true"));
+            return status.add_header(&mut headers).ok().map(|()| headers);
         }
 
         let path = head.path();
-        // Other libraries would report the refusal to their application.
-        let agent = String::from_utf8_lossy(header("user-agent").unwrap_or_default());
-        let is_go = agent.contains("grpc-go/");
-        let retries = is_go || agent.contains("grpc-java");
-        if !retries || !MOVABLE_PATHS.iter().any(|prefix| path.starts_with(prefix)) {
-            return Admission::Serve;
+        let is_repeatable = header(API_VERSION_KEY).is_some()
+            && MOVABLE_PATHS.iter().any(|prefix| path.starts_with(prefix))
+            && !UNREPEATED_METHODS
+                .iter()
+                .any(|method| path.ends_with(method));
+        let attempt = || {
+            let mut hasher = DefaultHasher::new();
+            (self.address, path, body).hash(&mut hasher);
+            Attempt {
+                hash: hasher.finish(),
+                at: Instant::now(),
+                timeout: header(deadline::TIMEOUT_HEADER).and_then(deadline::parse_timeout),
+            }
+        };
+        if !is_repeatable || !self.refuses(attempt()) {
+            return None;
         }
-
-        let mut hasher = DefaultHasher::new();
-        (self.address, path, body).hash(&mut hasher);
-        let is_stream = STREAM_METHODS.iter().any(|method| path.ends_with(method));
-        self.decide(Call {
-            hash: hasher.finish(),
-            deadline: header(deadline::TIMEOUT_HEADER).and_then(deadline::from_timeout_header),
-            at: Instant::now(),
-            has_waited: connection_age < if is_go { GO_WAKE_UP } else { JAVA_WAKE_UP },
-            is_go_unary: header(API_VERSION_KEY).is_some() && !is_stream,
-        })
+        let status = Status::unavailable(GO_RETRY_MESSAGE);
+        status.add_header(&mut headers).ok().map(|()| headers)
     }
 
-    fn decide(&self, call: Call) -> Admission {
-        let is_blocked = self
-            .eviction
-            .trouble()
-            .is_some_and(|trouble| trouble.is_blocked);
-        let mut refusals = self
-            .eviction
-            .refusals
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        while refusals.len() >= MAX_REFUSALS
-            || refusals
-                .front()
-                .is_some_and(|old| old.at + REFUSAL_LIFETIME < call.at)
-        {
-            refusals.pop_front();
+    fn refuses(&self, attempt: Attempt) -> bool {
+        if 2 * self.returned_calls.load(Relaxed) > self.refused_calls.load(Relaxed) {
+            return false;
         }
-        let equal = refusals.iter().filter(|old| old.hash == call.hash);
-        let retry_after = equal
-            .clone()
-            .rfind(|old| call.has_deadline_of(old))
-            .map(|old| call.at - old.at);
-
-        if retry_after.is_some_and(|after| after >= HANDSHAKE_DELAY) {
-            self.may_stay.store(true, Relaxed);
-            return Admission::Serve;
-        }
-        // Without a deadline, it may as well be an equal call of a client that has other members. A blocked member would
-        // fail that, so it wants to see the call wait twice.
-        let is_proof =
-            |old: &Call| old.at + HANDSHAKE_DELAY <= call.at && (old.has_waited || !is_blocked);
-        if call.deadline.is_none() && call.has_waited && equal.clone().any(is_proof) {
-            return Admission::ServeLast;
-        }
-        // A hurried call is retried on this connection. If it comes back without a backoff, its client has other members.
-        let is_hurried = call
-            .deadline
-            .is_some_and(|deadline| deadline < call.at + SHORT_TIMEOUT);
-        let has_backed_off = retry_after.is_some_and(|after| after >= GO_BACKOFF * 3 / 4);
-        if is_hurried && (has_backed_off || (!call.is_go_unary && !is_blocked)) {
-            return Admission::Serve;
-        }
-
-        refusals.push_back(call);
-        let mut status = Box::new(HeaderMap::new());
-        if !call.is_go_unary
-            || Status::unavailable(GO_RETRY_MESSAGE)
-                .add_header(&mut status)
-                .is_err()
-        {
-            Admission::Refuse
-        } else if is_hurried && retry_after.is_none() {
-            Admission::Fail(status)
-        } else {
-            Admission::FailLast(status)
-        }
+        let standing = self.eviction.refusals().record(attempt);
+        self.refused_calls
+            .fetch_add(u64::from(standing == Standing::New), Relaxed);
+        self.returned_calls
+            .fetch_add(u64::from(standing == Standing::Due), Relaxed);
+        standing != Standing::Due
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use Admission::{Fail, FailLast, Refuse, Serve, ServeLast};
-
     use super::*;
 
-    /// The admissions of equal calls on new connections, each as (arrival, deadline, has waited), in milliseconds.
-    fn admit<const N: usize>(
-        is_blocked: bool,
-        calls: [(u64, Option<u64>, bool); N],
-    ) -> [Admission; N] {
-        let eviction = Arc::new(Eviction::default());
-        eviction.update(
-            Some(Trouble {
-                is_blocked,
-                is_network: false,
-            }),
-            true,
-        );
-        let start = Instant::now();
-        let time = |millis| start + Duration::from_millis(millis);
-        calls.map(|(at, deadline, has_waited)| {
-            let call = Call {
-                hash: 1,
-                deadline: deadline.map(time),
-                at: time(at),
-                has_waited,
-                is_go_unary: deadline.is_some(),
-            };
-            Visit::new(Arc::clone(&eviction), None).decide(call)
+    /// Which attempts one connection gets served. Each is (call, arrival, timeout), in milliseconds.
+    fn served<const N: usize>(attempts: [(u64, u64, Option<u64>); N]) -> [bool; N] {
+        let (visit, start) = (Visit::new(Arc::default(), None), Instant::now());
+        attempts.map(|(hash, at, timeout)| {
+            !visit.refuses(Attempt {
+                hash,
+                at: start + Duration::from_millis(at),
+                timeout: timeout.map(Duration::from_millis),
+            })
         })
     }
 
     #[test]
-    fn retry_is_known_by_its_deadline() {
-        let calls = [
-            (0, Some(5000), true),
-            (410, Some(5410), true),
-            (820, Some(5411), true),
-        ];
-        assert!(matches!(
-            admit(false, calls),
-            [FailLast(_), FailLast(_), Serve]
-        ));
+    fn client_without_another_endpoint_waits_once() {
+        for timeouts in [[None; 4], [5000, 4950, 4900, 5000].map(Some)] {
+            let [first, second, third, other] = timeouts;
+            assert_eq!(
+                served([
+                    (1, 0, first),
+                    (1, 50, second),
+                    (1, 100, third),
+                    (2, 101, other)
+                ]),
+                [false, false, true, true]
+            );
+        }
     }
 
     #[test]
-    fn hurried_call_is_served_only_after_a_backoff() {
-        let calls = [
-            (0, Some(300), false),
-            (25, Some(300), false),
-            (50, Some(350), false),
-            (51, Some(350), false),
-        ];
-        assert!(matches!(
-            admit(false, calls),
-            [Fail(_), Serve, Fail(_), FailLast(_)]
-        ));
-    }
-
-    #[test]
-    fn stream_is_served_only_if_it_has_waited() {
-        let calls = [
-            (0, None, false),
-            (500, None, false),
-            (1000, None, true),
-            (1500, None, true),
-            (9000, None, true),
-        ];
+    fn distant_or_hurried_client_is_refused_only_once() {
         assert_eq!(
-            admit(false, calls),
-            [Refuse, Refuse, ServeLast, ServeLast, Refuse]
+            served([(1, 0, Some(9000)), (1, 3000, Some(6000))]),
+            [false, true]
         );
         assert_eq!(
-            admit(true, calls),
-            [Refuse, Refuse, Refuse, ServeLast, Refuse]
+            served([(1, 0, Some(200)), (1, 25, Some(175))]),
+            [false, true]
+        );
+    }
+
+    #[test]
+    fn equal_new_calls_are_no_retries() {
+        let polls = [0, 500, 1000].map(|at| (1, at, Some(5000)));
+        assert_eq!(served(polls), [false; 3]);
+    }
+
+    #[test]
+    fn one_returning_call_among_many_keeps_no_client() {
+        let attempts = [(1, 0, None), (2, 10, None), (1, 200, None), (3, 210, None)];
+        assert_eq!(served(attempts), [false, false, true, false]);
+    }
+
+    #[test]
+    fn calls_that_cannot_be_remembered_are_served() {
+        let (mut refusals, start) = (Refusals::default(), Instant::now());
+        let mut record = |hash, at| {
+            refusals.record(Attempt {
+                hash,
+                at,
+                timeout: None,
+            })
+        };
+        for hash in 0..MAX_REFUSALS as u64 {
+            assert_eq!(record(hash, start), Standing::New);
+        }
+        assert_eq!(record(u64::MAX, start), Standing::Due);
+        assert_eq!(
+            record(u64::MAX, start + 2 * REFUSAL_LIFETIME),
+            Standing::New
         );
     }
 }

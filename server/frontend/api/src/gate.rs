@@ -23,8 +23,6 @@ pub(crate) struct Requirements {
     pub needs_leader: bool,
     /// Whether the client's API version is not valid UTF-8.
     has_invalid_api_version: bool,
-    /// Whether the call works although this member applies no entries.
-    works_when_blocked: bool,
 }
 
 impl Requirements {
@@ -34,7 +32,6 @@ impl Requirements {
             needs_leader: require_leader_value == Some(b"true"),
             has_invalid_api_version: version
                 .is_some_and(|version| str::from_utf8(version).is_err()),
-            works_when_blocked: false,
         }
     }
 
@@ -56,19 +53,6 @@ pub(crate) async fn admit_unless_learner<B: Backend>(
         is_allowed_on_learner,
     )
     .await
-}
-
-/// Like [`admit_unless_learner`], for a call that works although this member applies no entries.
-pub(crate) async fn admit_even_if_blocked<B: Backend>(
-    backend: &B,
-    metadata: &MetadataMap,
-) -> Result<(), Status> {
-    let requirements = Requirements {
-        works_when_blocked: true,
-        ..Requirements::from_metadata(metadata)
-    };
-    let is_allowed_on_learner = false;
-    admit(backend, requirements, is_allowed_on_learner).await
 }
 
 /// Like [`admit`], for a call that a learner serves too.
@@ -116,22 +100,6 @@ pub(crate) async fn admit<B: Backend>(
     }
     if requirements.needs_leader && member.leader == 0 {
         return Err(status::from_error(Error::NoLeader));
-    }
-    // What a learner serves needs no raft.
-    if let Some(trouble) = backend.eviction().trouble()
-        && trouble.is_blocked
-        && !is_allowed_on_learner
-        && !requirements.works_when_blocked
-    {
-        // This error ends a watch of Go's client for good, and any other makes it try again silently.
-        if requirements.needs_leader {
-            return Err(status::from_error(Error::NoLeader));
-        }
-        let problem = backend.health_problem();
-        return Err(problem.map_or_else(
-            || status::from_error(Error::MemberUnhealthy),
-            Status::unavailable,
-        ));
     }
     Ok(())
 }

@@ -44,7 +44,7 @@ impl<B: Backend> Health for HealthService<B> {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        gate::admit_even_if_blocked(&self.backend, request.metadata()).await?;
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
         match self.serving_status(&request.get_ref().service) {
             ServingStatus::ServiceUnknown => Err(Status::not_found("unknown service")),
             status => Ok(Response::new(health_response(status))),
@@ -55,7 +55,7 @@ impl<B: Backend> Health for HealthService<B> {
         &self,
         request: Request<HealthListRequest>,
     ) -> Result<Response<HealthListResponse>, Status> {
-        gate::admit_even_if_blocked(&self.backend, request.metadata()).await?;
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
         // The empty service name stands for the whole server.
         let statuses = HashMap::from([(String::new(), health_response(self.serving_status("")))]);
         Ok(Response::new(HealthListResponse { statuses }))
@@ -67,7 +67,7 @@ impl<B: Backend> Health for HealthService<B> {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        gate::admit_even_if_blocked(&self.backend, request.metadata()).await?;
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
         let raft_leader_monitor = RaftLeaderMonitor::new(&self.backend, request.metadata());
         let service = request.into_inner().service;
         let health = Self {

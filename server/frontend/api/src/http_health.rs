@@ -121,18 +121,11 @@ async fn find_health_problem<B: KvBackend>(
     if !serializable && backend.member_state().leader == 0 {
         return Some("RAFT NO LEADER".to_owned());
     }
-    if !serializable && let Some(problem) = drain_reason(backend) {
+    if !serializable && let Some(problem) = backend.probe_problem() {
         return Some(problem);
     }
     let error = read_one_key(backend, serializable).await.err()?;
     Some(format!("RANGE ERROR:{error}"))
-}
-
-fn drain_reason<B: KvBackend>(backend: &B) -> Option<String> {
-    backend
-        .eviction()
-        .trouble()
-        .and_then(|_| backend.health_problem())
 }
 
 /// The alarms without the fence between two sites. That makes the linearizable read fail, with a clearer reason.
@@ -191,7 +184,7 @@ impl Check {
             }
             Self::SerializableRead | Self::LinearizableRead => {
                 let serializable = self == Self::SerializableRead;
-                if !serializable && let Some(problem) = drain_reason(backend) {
+                if !serializable && let Some(problem) = backend.probe_problem() {
                     return Err(problem);
                 }
                 // With this, a member stays behind its load balancer while its site is a standby, or hands over to one.

@@ -16,6 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::{
     LeaseBackend, Meter,
     caller::Caller,
+    eviction::{Trouble, resumes_streams},
     gate, status,
     stream::{self, RaftLeaderMonitor},
 };
@@ -68,22 +69,26 @@ impl<B: LeaseBackend> Lease for LeaseService<B> {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        if self
-            .backend
-            .eviction()
-            .trouble()
-            .is_some_and(|trouble| trouble.is_network)
-        {
-            gate::admit_unless_learner(&self.backend, request.metadata()).await?;
-        } else {
-            gate::admit_even_if_blocked(&self.backend, request.metadata()).await?;
+        // The client's next stream may reach a member that has a leader.
+        let (eviction, resumes) = (self.backend.eviction(), resumes_streams(request.metadata()));
+        let must_move = move |trouble: Trouble| resumes && trouble.is_cut_off;
+        let evicted = eviction.next_round(must_move);
+        if eviction.trouble().is_some_and(must_move) {
+            return Err(status::from_error(Error::MemberUnhealthy));
         }
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+
+        let leaderless = RaftLeaderMonitor::new(&self.backend, request.metadata()).wait();
+        let must_end = async move {
+            tokio::select! {
+                status = leaderless => status,
+                () = evicted => status::from_error(Error::MemberUnhealthy),
+            }
+        };
         let renewals = Box::new(KeepAliveStream {
             backend: self.backend.clone(),
             caller: Caller::from_request(&request),
-            raft_leader_monitor: RaftLeaderMonitor::new(&self.backend, request.metadata())
-                .wait_or_evict(&self.backend, |trouble| trouble.is_network)
-                .boxed(),
+            raft_leader_monitor: must_end.boxed(),
             requests: request.into_inner(),
         });
         let span = spans::current_span();

@@ -99,7 +99,7 @@ impl<B: MaintenanceBackend> Maintenance for MaintenanceService<B> {
     }
 
     async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
-        gate::admit_even_if_blocked(&self.backend, request.metadata()).await?;
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
         self.require_root(&request).await?;
         let mut response = self.backend.hash().await.map_err(status::from_error)?;
         status::fill_header(&self.backend, &mut response.header);
@@ -110,7 +110,7 @@ impl<B: MaintenanceBackend> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<HashKvRequest>,
     ) -> Result<Response<HashKvResponse>, Status> {
-        gate::admit_even_if_blocked(&self.backend, request.metadata()).await?;
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
         self.require_root(&request).await?;
         let mut response = self
             .backend
@@ -137,7 +137,7 @@ impl<B: MaintenanceBackend> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<MoveLeaderRequest>,
     ) -> Result<Response<MoveLeaderResponse>, Status> {
-        gate::admit_even_if_blocked(&self.backend, request.metadata()).await?;
+        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
         self.require_root(&request).await?;
         let target = request.into_inner().target_id;
         self.backend

@@ -6,7 +6,7 @@ use state::Error;
 use tonic::{Code, Status, metadata::MetadataMap};
 use tracing::warn;
 
-use crate::{Backend, Meter, eviction::Trouble, gate, status};
+use crate::{Backend, Meter, gate, status};
 
 /// How often a stream that requires a leader checks for one.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -23,21 +23,6 @@ impl<B: Backend> RaftLeaderMonitor<B> {
             backend: gate::Requirements::from_metadata(metadata)
                 .needs_leader
                 .then(|| backend.clone()),
-        }
-    }
-
-    /// Like [`Self::wait`]. The stream also ends when this member drains its clients for a trouble that `matters`.
-    pub fn wait_or_evict(
-        self,
-        backend: &B,
-        matters: fn(Trouble) -> bool,
-    ) -> impl Future<Output = Status> + Send + use<B> {
-        let evicted = backend.eviction().next_round(matters);
-        async move {
-            tokio::select! {
-                status = self.wait() => status,
-                () = evicted => status::from_error(Error::MemberUnhealthy),
-            }
         }
     }
 

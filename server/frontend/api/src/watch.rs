@@ -3,13 +3,15 @@
 
 use std::{
     collections::HashMap,
-    pin::Pin,
+    pin::{Pin, pin},
     sync::Arc,
     task::{Context, Poll, ready},
+    time::Duration,
     vec,
 };
 
 use bytes::Bytes;
+use futures::{FutureExt, future::Fuse};
 use limiter::{Account, LimitSlot};
 use prost::Message;
 use proto::{
@@ -26,6 +28,7 @@ use crate::{
     KvBackend, Meter,
     backend::{WatchHandle, WatchPermit},
     caller::Caller,
+    eviction::resumes_watches,
     gate,
     interceptor::{Call, ClientInfo},
     methods, status,
@@ -36,6 +39,9 @@ use state::Error;
 /// Number of response batches buffered between the watch hub and the connection. Further responses wait in the hub,
 /// which bounds their memory.
 const BUFFERED_BATCHES: usize = 1;
+
+/// How long a stream that a drain ends may still send what the hub has queued.
+const LAST_RESPONSES_WAIT: Duration = Duration::from_millis(20);
 
 /// The start key of a watcher without a key.
 const SMALLEST_KEY: &[u8] = b"\0";
@@ -57,9 +63,14 @@ impl<B: KvBackend> Watch for WatchService<B> {
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
-        let must_end = RaftLeaderMonitor::new(&self.backend, request.metadata())
-            .wait_or_evict(&self.backend, |_| true);
+        let (eviction, resumes) = (self.backend.eviction(), resumes_watches(request.metadata()));
+        let evicted = eviction.next_round(move |_| resumes);
+        // A watch that a drain has ended may come back. It then outlasts a short time without a leader, like an old one.
+        let mut requirements = gate::Requirements::from_metadata(request.metadata());
+        requirements.needs_leader &= eviction.trouble().is_none();
+        let is_allowed_on_learner = false;
+        gate::admit(&self.backend, requirements, is_allowed_on_learner).await?;
+        let must_end = RaftLeaderMonitor::new(&self.backend, request.metadata()).wait();
         let (batch_sender, receiver) = mpsc::channel(BUFFERED_BATCHES);
 
         let watcher_limits = WatcherLimits {
@@ -73,6 +84,7 @@ impl<B: KvBackend> Watch for WatchService<B> {
             watcher_limits,
             request.into_inner(),
             batch_sender.clone(),
+            evicted,
         );
 
         tokio::spawn(spans::current_span().run(async move {
@@ -123,8 +135,10 @@ async fn serve<B: KvBackend>(
     mut watcher_limits: WatcherLimits,
     mut requests: Streaming<WatchRequest>,
     batch_sender: mpsc::Sender<Batch>,
+    evicted: impl Future<Output = ()>,
 ) -> Result<(), Status> {
     let mut watch = backend.watch();
+    let (mut evicted, mut has_ended) = (pin!(evicted.fuse()), pin!(Fuse::terminated()));
     // As in etcd, the stream continues after the client closes its sending side.
     let mut is_receiving = true;
     let report_error = |status: &Status| {
@@ -142,6 +156,11 @@ async fn serve<B: KvBackend>(
             (send_permit, watch.next().await)
         };
         tokio::select! {
+            () = &mut evicted => {
+                watch.prepare_to_resume();
+                has_ended.set(tokio::time::sleep(LAST_RESPONSES_WAIT).fuse());
+            }
+            () = &mut has_ended => return Err(status::from_error(Error::MemberUnhealthy)),
             request = requests.message(), if is_receiving => match request.inspect_err(report_error)? {
                 Some(request) => watcher_limits.handle(&backend, &mut watch, request).await,
                 None => is_receiving = false,

@@ -71,8 +71,6 @@ pub struct Connection {
     /// An incoming header block that waits for its CONTINUATION frames.
     partial_block: Option<PartialBlock>,
     has_client_settings: bool,
-    /// When the client acknowledged this server's SETTINGS.
-    established_at: Option<Instant>,
     decoder: Decoder,
     encoder: Encoder,
     /// The outgoing header block that is being encoded.
@@ -164,7 +162,6 @@ impl Connection {
             partial_frame: Vec::new(),
             partial_block: None,
             has_client_settings: false,
-            established_at: None,
             decoder: Decoder::default(),
             encoder: Encoder::default(),
             header_block: Vec::new(),
@@ -230,13 +227,6 @@ impl Connection {
             self.output
                 .push_frame(kind::PING, flag::NONE, CONNECTION_STREAM_ID, &SHUTDOWN_PING);
         }
-    }
-
-    /// How long after the end of the handshake the last input arrived. That does not depend on the client's distance.
-    pub(crate) fn age(&self) -> Duration {
-        self.established_at.map_or(Duration::ZERO, |at| {
-            self.pings.last_input.duration_since(at)
-        })
     }
 
     /// Whether a shutdown is complete, except for writing the output.

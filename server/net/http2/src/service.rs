@@ -1,6 +1,6 @@
 //! What a connection needs from the application.
 
-use std::{pin::Pin, sync::Arc, time::Duration};
+use std::{pin::Pin, sync::Arc};
 
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
@@ -17,29 +17,14 @@ pub type HotReply = Result<[Bytes; 3], Box<HeaderMap>>;
 /// A hot call in progress. It is dropped if the client cancels it.
 pub type HotCall = Pin<Box<dyn Future<Output = HotReply> + Send>>;
 
-/// What becomes of a request.
-#[derive(Debug, PartialEq)]
-pub enum Admission {
-    /// It is served.
-    Serve,
-    /// It is served, and the client needs a new connection for the next one.
-    ServeLast,
-    /// It is refused with REFUSED_STREAM, which gRPC libraries retry once. The connection shuts down.
-    Refuse,
-    /// It fails with these headers of a gRPC status.
-    Fail(Box<HeaderMap>),
-    /// The same, and the connection shuts down.
-    FailLast(Box<HeaderMap>),
-}
-
 /// Answers the requests of one connection.
 pub trait Service {
     /// The body of a response. The connection's task polls it, but not while its previous chunk is unsent.
     type Body: http_body::Body<Data = Bytes> + Unpin + Send + 'static;
 
-    /// Decides on a request before it starts. `body` is empty, except for a hot call.
-    fn admit(&self, _head: &Head, _body: &[u8], _connection_age: Duration) -> Admission {
-        Admission::Serve
+    /// The headers of a gRPC status with which a request fails before it starts. `body` is empty, except for a hot call.
+    fn refusal(&self, _head: &Head, _body: &[u8]) -> Option<Box<HeaderMap>> {
+        None
     }
 
     /// Whether a request may be a hot call. The driver then waits briefly for its whole body.

@@ -47,7 +47,10 @@ pub(super) async fn serve(
         let call = activity.begin_call();
         let budget_account = service.budget_account.clone();
         let response = service.route(request.map(Body::new));
-        let is_draining = service.is_draining();
+        let must_reconnect = service
+            .visit
+            .as_ref()
+            .is_some_and(|visit| visit.has_met_round());
         async move {
             let mut response = response.await.map(|body| BudgetedBody {
                 body,
@@ -55,7 +58,7 @@ pub(super) async fn serve(
                 _call: call,
             });
             // A load balancer sends the next connection to another member.
-            if is_draining {
+            if must_reconnect {
                 response
                     .headers_mut()
                     .entry(CONNECTION)

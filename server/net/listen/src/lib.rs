@@ -233,8 +233,12 @@ impl Listener {
         };
 
         let result = if first_bytes == PREFACE {
-            if service.is_draining() {
-                Box::pin(tokio::time::sleep(api::eviction::HANDSHAKE_DELAY)).await;
+            if let Some(delay) = service
+                .visit
+                .as_ref()
+                .and_then(|visit| visit.handshake_delay())
+            {
+                Box::pin(tokio::time::sleep(delay)).await;
             }
             let evicted = service.visit.clone().map(api::eviction::Visit::end);
             // Wait for the stop signal in a separate task. Polling it here would take a lock shared by all.

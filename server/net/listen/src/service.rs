@@ -1,6 +1,6 @@
 //! Passes the requests of one connection to the application, with what the listener knows about their origin.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc};
 
 use api::{
     CommonName, HotCalls, Origin, OverTls, Remote,
@@ -9,8 +9,8 @@ use api::{
 use axum::{Router, body::Body};
 use budget::{Budget, Client, UnreadResponse};
 use bytes::Bytes;
-use http::{Extensions, Request, Response};
-use http2::{Admission, Head, HotCall, RequestBody, Reservation};
+use http::{Extensions, HeaderMap, Request, Response};
+use http2::{Head, HotCall, RequestBody, Reservation};
 use spans::LocalAddress;
 use tower::ServiceExt;
 
@@ -63,13 +63,6 @@ impl Service {
         }
     }
 
-    /// Whether the member sends its clients away.
-    pub fn is_draining(&self) -> bool {
-        self.visit
-            .as_ref()
-            .is_some_and(|visit| visit.eviction.trouble().is_some())
-    }
-
     /// Passes a request to the router.
     pub fn route(
         &self,
@@ -87,10 +80,8 @@ impl Service {
 impl http2::Service for Service {
     type Body = Body;
 
-    fn admit(&self, head: &Head, body: &[u8], connection_age: Duration) -> Admission {
-        self.visit.as_ref().map_or(Admission::Serve, |visit| {
-            visit.admit(head, body, connection_age)
-        })
+    fn refusal(&self, head: &Head, body: &[u8]) -> Option<Box<HeaderMap>> {
+        self.visit.as_ref()?.refusal(head, body)
     }
 
     fn is_hot(&self, head: &Head) -> bool {

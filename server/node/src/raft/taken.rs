@@ -1,11 +1,12 @@
 //! The proposals that raft has taken and whose callers still wait. A change of leader may lose them.
 
 use std::{
+    collections::HashMap,
     sync::{Arc, Weak, atomic::Ordering},
     time::Instant,
 };
 
-use consensus::Status;
+use bytes::Bytes;
 use prost::Message as _;
 use proto::{etcdserverpb::InternalRaftRequest, raftpb::Entry};
 
@@ -23,8 +24,6 @@ pub(super) struct Taken {
     /// The term of the last applied entry, and for how many ticks it has been that.
     term: u64,
     ticks_in_term: usize,
-    /// The end of the log when the previous leader had had its time to pass on proposals.
-    relayed_index: u64,
 }
 
 impl Taken {
@@ -40,41 +39,45 @@ impl Taken {
         });
     }
 
-    /// Turns an entry that provably never left this member into a proposal again, if its caller still waits.
-    pub fn restore(&mut self, entry: Entry) -> Option<Proposal> {
-        let data = entry.data?;
-        let id = InternalRaftRequest::decode(data.clone()).ok()?.header?.id;
-        let has_id = |record: &Record| {
-            record
-                .handle
-                .upgrade()
-                .is_some_and(|handle| handle.id == id)
+    /// Turns entries that are provably in no log into proposals again, if their callers still wait.
+    pub fn restore(&mut self, entries: Vec<Entry>) -> Vec<Proposal> {
+        let with_id = |entry: Entry| {
+            let data = entry.data?;
+            Some((
+                InternalRaftRequest::decode(data.clone()).ok()?.header?.id,
+                data,
+            ))
         };
-        let record = self
-            .records
-            .swap_remove(self.records.iter().rposition(has_id)?);
-        let handle = record.handle.upgrade()?;
-        handle.is_taken_by_raft.store(false, Ordering::Release);
-        Some(Proposal {
-            data,
-            deadline: record.deadline,
-            handle,
-        })
+        let mut data_by_id: HashMap<u64, Bytes> = entries.into_iter().filter_map(with_id).collect();
+        let mut proposals = Vec::new();
+        self.records.retain(|record| {
+            let Some(handle) = record.handle.upgrade() else {
+                return false;
+            };
+            let Some(data) = data_by_id.remove(&handle.id) else {
+                return true;
+            };
+            handle.is_taken_by_raft.store(false, Ordering::Release);
+            proposals.push(Proposal {
+                data,
+                deadline: record.deadline,
+                handle,
+            });
+            false
+        });
+        proposals
     }
 
-    /// Returns the IDs of the requests of earlier terms that the new leader lacks. They may still be on their way to it,
-    /// so their outcome is unknown, and they must not be sent again.
-    pub fn tick(&mut self, applied_term: u64, status: &Status, relay_ticks: usize) -> Vec<u64> {
+    /// Returns the IDs of the requests of earlier terms that have had their time to come back. No Cairn leader accepts
+    /// them any more. But a snapshot may have hidden their entries, so they must not be sent again.
+    pub fn tick(&mut self, applied_term: u64, return_ticks: usize) -> Vec<u64> {
         self.records
             .retain(|record| record.handle.strong_count() > 0);
         if std::mem::replace(&mut self.term, applied_term) != applied_term {
             self.ticks_in_term = 0;
         }
-        if self.ticks_in_term <= relay_ticks {
-            self.ticks_in_term += 1;
-            self.relayed_index = status.last_index;
-        }
-        if self.ticks_in_term <= relay_ticks || status.applied < self.relayed_index {
+        self.ticks_in_term += 1;
+        if self.ticks_in_term <= return_ticks {
             return Vec::new();
         }
         let lost = self

@@ -345,7 +345,7 @@ flags! {
         "cairn-client-memory-bytes" Uint, "0", Works,
             "Memory budget in bytes for pending requests, responses and watch events; 0 means a quarter of the available memory.";
         "cairn-drain-when-unhealthy" Bool, "true", Works,
-            "Hand over leadership and send clients to the other members while this member is much slower than they are, or cut off.";
+            "Send clients to the other members while this member is much slower than they are, cut off, or short of disk space.";
         "cairn-drop-v2-keys" Bool, "false", Works,
             "Take over the data of etcd 3.4 or 3.5 although keys were written through its v2 API. Those keys are lost.";
         "cairn-follow" Text, "", Works,

@@ -197,7 +197,7 @@ pub(crate) struct Node {
     /// Reads that have their read index, and wait until it is applied.
     confirmed_reads: Vec<(ReadReady, Vec<Reader>)>,
     pub pending_snapshot: Option<PendingSnapshot>,
-    is_leader: bool,
+    pub is_leader: bool,
     /// Set when the member becomes leader. The world clears it, and may then inject a fault.
     pub has_unhandled_election_win: bool,
     last_lease_scan: Duration,
@@ -499,6 +499,17 @@ impl Node {
             self.is_leader = soft.role == Role::Leader;
         }
 
+        for data in output.returned.into_iter().flat_map(|entry| entry.data) {
+            let header = InternalRaftRequest::decode(data.clone()).unwrap().header;
+            let request_id = header.unwrap().id;
+            if self.waiters.contains_key(&request_id) {
+                self.queued_proposals.push_back(QueuedProposal {
+                    request_id,
+                    data,
+                    deadline: now + PROPOSAL_TIMEOUT,
+                });
+            }
+        }
         outputs.messages.extend(output.send);
         if let Some(append) = output.append {
             if append.snapshot.is_some()

@@ -296,6 +296,10 @@ fn alarms_condition(facts: &Facts<'_>) -> ConditionState {
         }
     };
     let messages = facts.observed.alarms.iter().map(|alarm| match alarm.kind {
+        AlarmKind::NoSpace if alarm.member == contract::health::LOW_SPACE_ALARM_ID => {
+            "the NOSPACE alarm is raised, because the disks of most members are nearly full"
+                .to_owned()
+        }
         AlarmKind::NoSpace => format!("{} has the NOSPACE alarm", name_of(alarm.member)),
         AlarmKind::Corrupt => format!("{} has the CORRUPT alarm", name_of(alarm.member)),
     });

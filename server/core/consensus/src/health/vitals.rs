@@ -6,11 +6,13 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use super::{BEHIND_AFTER, HUNG_AFTER, MIN_LATE_ROUND_TRIPS, SLOW_DISK_AFTER, SLOWER_FACTOR};
-use crate::{Driver, ReadReady};
+use super::{BEHIND_AFTER, NO_LEADER_AFTER, SLOW_DISK_AFTER, SLOWER_FACTOR};
+use crate::{Driver, ReadReady, stalls::HUNG_AFTER};
 
 /// A round trip, or the time between two ticks, is late beyond this many ticks.
-pub(super) const LATE_TICKS: u32 = 2;
+const LATE_TICKS: u32 = 2;
+/// Of the last eight round trips, this many must be late for a link to count as slow.
+const MIN_LATE_ROUND_TRIPS: u32 = 3;
 /// What is left of a lag one tick later.
 const LAG_FADE: f64 = 0.8;
 /// Maximum number of unanswered ReadIndex requests that are remembered.
@@ -48,8 +50,8 @@ pub(super) struct Vitals {
     pub round_trip: Duration,
     /// Indexes that are not applied yet, and since when each is known to be committed.
     commit_marks: VecDeque<(u64, Duration)>,
-    /// The oldest unfinished write, and since when it is the oldest.
-    pending_write: Option<(u64, Duration)>,
+    /// For how long the oldest unfinished write has been the oldest.
+    pub write_pending_for: Duration,
     /// The applied index while entries wait, and since when it has not changed.
     pending_apply: Option<(u64, Duration)>,
     sample: Option<Sample>,
@@ -91,12 +93,17 @@ impl Vitals {
         now.saturating_sub(self.confirmed_at.unwrap_or_default())
     }
 
+    pub fn has_no_leader(&self, now: Duration) -> bool {
+        self.unconfirmed_for(now) >= NO_LEADER_AFTER * self.election_timeout
+    }
+
     pub fn has_late_round_trips(&self) -> bool {
         self.late_round_trips.count_ones() >= MIN_LATE_ROUND_TRIPS
     }
 
-    pub fn write_pending_for(&self, now: Duration) -> Duration {
-        age(self.pending_write, now)
+    /// Whether the last round trip was in time, and no committed entry waits long.
+    pub fn is_up_to_date(&self, now: Duration) -> bool {
+        self.late_round_trips & 1 == 0 && self.lag(now) <= LATE_TICKS * self.tick
     }
 
     pub fn apply_pending_for(&self, now: Duration) -> Duration {
@@ -109,9 +116,9 @@ impl Vitals {
     }
 
     /// How long this member takes for an entry.
-    pub fn delay(&self, now: Duration) -> Duration {
+    pub fn delay(&self) -> Duration {
         self.last_write_time
-            .max(self.write_pending_for(now))
+            .max(self.write_pending_for)
             .max(self.recent_lag)
     }
 
@@ -169,6 +176,13 @@ impl Vitals {
     }
 
     pub fn record_read(&mut self, read: ReadReady, now: Duration) -> Option<Duration> {
+        // The checks of a partition are answered together when it ends. They count as one late round trip, or a healed
+        // link would pass for a slow one.
+        if self.confirmed_at.is_some() && self.has_no_leader(now) {
+            self.checks.clear();
+            self.last_check = None;
+            self.late_round_trips = 1;
+        }
         // The reads of clients count too: under overload, the monitor's own wait behind them.
         self.confirmed_at = self.confirmed_at.and(Some(now));
         let position = self.checks.iter().position(|(ctx, _)| *ctx == read.ctx)?;
@@ -193,11 +207,7 @@ impl Vitals {
 
         let applied = driver.node.raft.raft_log.applied;
         let is_applying = driver.is_applying() && !driver.snapshot_installs.is_pending();
-        track(
-            &mut self.pending_write,
-            driver.inflight_writes.oldest_unfinished(),
-            now,
-        );
+        self.write_pending_for = self.tick * driver.stalls.write.ticks as u32;
         track(&mut self.pending_apply, is_applying.then_some(applied), now);
 
         let committed = driver.commit().max(self.confirmed_index);
@@ -211,7 +221,10 @@ impl Vitals {
         self.commit_marks.retain(|(index, _)| *index > applied);
         let lag = self.lag(now);
         self.recent_lag = lag.max(self.recent_lag.mul_f64(LAG_FADE));
-        self.time_behind = if lag > LATE_TICKS * self.tick {
+        self.time_behind = if driver.is_write_hung() || self.has_no_leader(now) {
+            // The fault explains this lag, which ends with it.
+            Duration::ZERO
+        } else if lag > LATE_TICKS * self.tick {
             (self.time_behind + self.tick).min((BEHIND_AFTER + 1) * self.election_timeout)
         } else {
             self.time_behind.saturating_sub(self.tick / 2)

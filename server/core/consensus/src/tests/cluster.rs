@@ -129,6 +129,8 @@ pub(super) struct Node {
     /// The state machine's content: the data of all applied normal entries.
     pub(super) applied_data: Vec<Bytes>,
     pub(super) reads: Vec<ReadReady>,
+    /// The data of the proposals that came back.
+    pub(super) returned: Vec<Bytes>,
     pub(super) soft_state: Option<SoftState>,
     /// How often the driver requested entries from the disk.
     pub(super) fetches: usize,
@@ -159,6 +161,7 @@ impl Node {
             conf_state: ConfState::default(),
             applied_data: Vec::new(),
             reads: Vec::new(),
+            returned: Vec::new(),
             soft_state: None,
             fetches: 0,
             snapshot_requests: Vec::new(),
@@ -191,6 +194,8 @@ impl Node {
     fn handle_output(&mut self, mut output: Output) -> Vec<Message> {
         self.apply_steps.extend(take_apply_steps(&mut output));
         self.reads.extend(output.reads);
+        self.returned
+            .extend(output.returned.into_iter().flat_map(|entry| entry.data));
         self.soft_state = output.soft.or(self.soft_state);
         self.writes.extend(output.append);
         if let Some(request) = output.fetch {

@@ -383,7 +383,6 @@ impl Connection {
 
     fn receive_settings(&mut self, header: FrameHeader, payload: &[u8]) -> FrameResult {
         if header.has(flag::ACK) {
-            self.established_at.get_or_insert(self.pings.last_input);
             return to_exact_array::<0>(payload).map(|_| ());
         }
         let (settings, trailing_bytes) = payload.as_chunks::<SETTING_BYTES>();

@@ -22,8 +22,8 @@ use super::{
     spawn_policy::SpawnPolicy,
 };
 use crate::{
-    Admission, Chunk, Connection, End, ErrorCode, Event, Head, HotCall, HotReply, MAX_HOT_BYTES,
-    Service, connection::RETAINED_STREAM_CAPACITY,
+    Chunk, Connection, End, ErrorCode, Event, Head, HotCall, HotReply, MAX_HOT_BYTES, Service,
+    connection::RETAINED_STREAM_CAPACITY,
 };
 
 /// How long a request that could become a hot call (a small unary call that bypasses the router) waits for the rest of
@@ -249,19 +249,11 @@ impl<S: Service> Calls<S> {
 
     /// Asks the service whether a request may start, and ends its stream if not.
     fn admit(&self, id: u32, head: &Head, body: &[u8], connection: &mut Connection) -> bool {
-        let admission = self.service.admit(head, body, connection.age());
-        // The GOAWAY goes first, so that the client's retry avoids this connection.
-        if !matches!(admission, Admission::Serve | Admission::Fail(_)) {
-            connection.shut_down();
-        }
-        match admission {
-            Admission::Serve | Admission::ServeLast => return true,
-            Admission::Refuse => connection.reset(id, ErrorCode::RefusedStream),
-            Admission::Fail(status) | Admission::FailLast(status) => {
-                connection.send_grpc_head(id, Some(&status));
-                connection.discard_request(id);
-            }
-        }
+        let Some(status) = self.service.refusal(head, body) else {
+            return true;
+        };
+        connection.send_grpc_head(id, Some(&status));
+        connection.discard_request(id);
         false
     }
 

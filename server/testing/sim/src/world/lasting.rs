@@ -1,5 +1,5 @@
 //! Faults that are not repaired. If a minority has them, clients must be served at healthy speed again in time, keep their
-//! lease, and watch at healthy members. If all members are slow, nothing may change.
+//! lease, and watch at healthy members. A leader with a slow network is the exception: it stays, as in etcd. If all members are slow, nothing may change.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ const RECOVERY_LIMIT: Time = 15 * SECOND;
 const DURATION: Time = 20 * SECOND;
 const HEALTHY_LATENCY: Time = 50 * MILLI;
 /// Longer than the longest probation that earlier faults can have left.
-const MAX_PROBATION: Time = 400 * SECOND;
+const MAX_PROBATION: Time = 30 * SECOND;
 const STEP: Time = 100 * MILLI;
 /// A lease that no random request names.
 const LEASE: i64 = 1000;
@@ -123,6 +123,20 @@ impl World {
             drained.iter().all(|id| faulty.contains(id)),
             "{faults:?}: {drained:?} left"
         );
+        for (id, name) in &faults {
+            *self.report.faults.entry(name).or_default() += 1;
+            self.schedule_after(0, Event::Start(*id));
+        }
+        let mut slow_members = self.network.slow_members.keys();
+        if slow_members.any(|id| {
+            self.hosts[id]
+                .node
+                .as_ref()
+                .is_some_and(|node| node.is_leader)
+        }) {
+            return;
+        }
+
         let judged = began + RECOVERY_LIMIT..self.now - HEALTHY_LATENCY;
         let operations: Vec<_> = self
             .clients
@@ -146,11 +160,6 @@ impl World {
             .filter_map(|client| client.member())
         {
             assert!(!faulty.contains(&id), "{faults:?}: a watch stays at {id}");
-        }
-
-        for (id, name) in faults {
-            *self.report.faults.entry(name).or_default() += 1;
-            self.schedule_after(0, Event::Start(id));
         }
     }
 

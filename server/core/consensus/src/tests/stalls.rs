@@ -1,0 +1,83 @@
+use proto::raftpb::MessageType;
+
+use super::cluster::*;
+use crate::Role;
+
+/// The default election timeout.
+const TIMEOUT_TICKS: usize = 10;
+
+fn role(cluster: &mut Cluster, id: u64) -> Role {
+    cluster.node(id).driver.status().role
+}
+
+/// A cluster that `1` leads.
+fn led_by_first(members: &[u64]) -> Cluster {
+    let mut cluster = Cluster::started(members);
+    let leader = cluster.leader();
+    cluster.node(leader).driver.transfer_leader(1);
+    cluster.run_ticks(1);
+    assert_eq!(cluster.leader(), 1);
+    cluster
+}
+
+#[test]
+fn follower_with_hung_disk_confirms_no_leader() {
+    let mut cluster = led_by_first(&[1, 2, 3]);
+    cluster.node(2).disk_hangs = true;
+    cluster.propose(1, "a");
+    cluster.run_ticks(3 * TIMEOUT_TICKS);
+
+    // Nothing waits for a commit, so only the silence can tell.
+    cluster.isolated.insert(3);
+    cluster.node(1).driver.read_index(7).unwrap();
+    cluster.run_ticks(2 * TIMEOUT_TICKS);
+    assert!(cluster.node(1).reads.is_empty());
+    assert_ne!(role(&mut cluster, 1), Role::Leader);
+}
+
+#[test]
+fn healthy_majority_replaces_a_leader_that_a_hung_member_supports() {
+    let mut cluster = led_by_first(&[1, 2, 3, 4, 5]);
+    cluster.node(2).disk_hangs = true;
+    cluster.drops_message = |message| {
+        let ends = [message.from(), message.to()];
+        ends.iter().any(|id| [1, 2].contains(id)) && ends.iter().any(|id| [3, 4].contains(id))
+    };
+    cluster.propose(1, "a");
+    cluster.run_ticks(7 * TIMEOUT_TICKS);
+    cluster.propose(3, "b");
+    assert_eq!(cluster.node(4).applied_data.last().unwrap(), "b");
+}
+
+#[test]
+fn leader_steps_down_when_only_heartbeats_arrive() {
+    let mut cluster = led_by_first(&[1, 2, 3]);
+    cluster.drops_message = |message| has_type(message, MessageType::MsgApp);
+    cluster.run_ticks(5 * TIMEOUT_TICKS);
+    cluster.propose(1, "a");
+    cluster.run_ticks(3 * TIMEOUT_TICKS);
+    assert_eq!(role(&mut cluster, 1), Role::Leader);
+    cluster.run_ticks(2);
+    assert_eq!(role(&mut cluster, 1), Role::Follower);
+}
+
+#[test]
+fn slow_disks_of_all_keep_the_leader() {
+    let mut cluster = led_by_first(&[1, 2, 3]);
+    let term = cluster.node(1).driver.term();
+    for _ in 0..5 {
+        cluster
+            .nodes
+            .values_mut()
+            .for_each(|node| node.disk_hangs = true);
+        cluster.propose(1, "a");
+        cluster.run_ticks(5 * TIMEOUT_TICKS / 2);
+        cluster
+            .nodes
+            .values_mut()
+            .for_each(|node| node.disk_hangs = false);
+        cluster.settle();
+    }
+    assert_eq!((cluster.leader(), cluster.node(1).driver.term()), (1, term));
+    assert_eq!(cluster.agreed_applied_data().len(), 5);
+}
