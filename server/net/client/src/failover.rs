@@ -1,6 +1,7 @@
 //! Sends requests that are safe to repeat to any member that answers, as one of many users.
 
 use std::{
+    collections::VecDeque,
     error::Error as _,
     iter::successors,
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
@@ -12,15 +13,17 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, ConnectError, Request, Status, metadata::MetadataValue, transport::Channel};
 use tracing::warn;
 
-use crate::{Login, Members, Token, with_token};
+use crate::{Login, Member, Members, Token, describe_status, with_token};
 
 /// The delay after all members have failed once.
 const ROUND_BACKOFF: Duration = Duration::from_millis(200);
 
+/// With this header, a member that drains its clients refuses a call. The refusal has it too.
+const REDIRECT_HEADER: &str = "cairn-redirect";
+
 /// The members of a Cairn or etcd cluster, which are tried in turn.
 pub struct Failover {
-    /// The endpoint and the channel of each member.
-    members: Vec<(String, Channel)>,
+    members: Vec<Member>,
     /// The index of the member that is tried first.
     preferred: AtomicUsize,
     attempt_timeout: Duration,
@@ -43,21 +46,16 @@ impl Failover {
     /// # Errors
     /// An endpoint is invalid, or the certificates cannot be read.
     pub fn from_settings(settings: &Client) -> anyhow::Result<Self> {
-        let channels = Members::new(settings)?.channels();
         Ok(Self::new(
-            channels,
+            Members::new(settings)?.configured().to_vec(),
             settings.dial_timeout,
             settings.command_timeout,
         ))
     }
 
-    /// `members` are endpoints with their channels. A request is retried until each member has been tried and
+    /// A request is retried until each member has been tried and
     /// `command_timeout` has passed.
-    pub fn new(
-        members: Vec<(String, Channel)>,
-        dial_timeout: Duration,
-        command_timeout: Duration,
-    ) -> Self {
+    pub fn new(members: Vec<Member>, dial_timeout: Duration, command_timeout: Duration) -> Self {
         Self {
             members,
             preferred: AtomicUsize::new(0),
@@ -77,9 +75,15 @@ impl Failover {
 
     /// Checks a password.
     pub async fn log_in(&self, login: &Login) -> Result<(), Status> {
-        self.send(None, (), |channel, _| fetch_token(login, channel))
-            .await
-            .map(drop)
+        self.send(None, (), |channel, request| {
+            fetch_token(
+                login,
+                channel,
+                request.metadata().contains_key(REDIRECT_HEADER),
+            )
+        })
+        .await
+        .map(drop)
     }
 
     /// Sends a request until a member answers it. The request must be safe to apply twice.
@@ -98,9 +102,12 @@ impl Failover {
             // One round tries each member once, beginning with the preferred one.
             let mut failures = Vec::new();
             let first = self.preferred.load(Relaxed);
-            for member in (first..self.members.len()).chain(0..first) {
-                let (endpoint, channel) = &self.members[member];
-                let attempt = send_as(login, channel, request.clone(), &rpc);
+            let in_turn = (first..self.members.len()).chain(0..first);
+            let has_choice = self.members.len() > 1;
+            let mut attempts: VecDeque<_> = in_turn.map(|member| (member, has_choice)).collect();
+            while let Some((member, may_redirect)) = attempts.pop_front() {
+                let channel = &self.members[member].channel;
+                let attempt = send_as(login, (channel, may_redirect), request.clone(), &rpc);
                 let status = match timeout(self.attempt_timeout, attempt).await {
                     Ok(Ok(response)) => {
                         return Ok(Reply {
@@ -109,20 +116,23 @@ impl Failover {
                             may_be_duplicate,
                         });
                     }
+                    // An unhealthy member is better than none.
+                    Ok(Err(status))
+                        if may_redirect && status.metadata().contains_key(REDIRECT_HEADER) =>
+                    {
+                        attempts.push_back((member, false));
+                        self.prefer_next_member(member);
+                        continue;
+                    }
                     Ok(Err(status)) if !is_transient(&status) => return Err(status),
                     Ok(Err(status)) => status,
                     Err(_) => Status::deadline_exceeded("no answer in time"),
                 };
 
-                let causes = || successors(status.source(), |error| (**error).source());
+                let mut causes = successors(status.source(), |error| (**error).source());
                 // Unless the connection could not even be made, the member may have applied the request.
-                let was_never_sent = causes().any(|cause| cause.is::<ConnectError>());
-                may_be_duplicate |= !was_never_sent;
-                // The operating system's error is the last in the chain.
-                let cause = causes()
-                    .last()
-                    .map_or_else(|| status.message().to_owned(), ToString::to_string);
-                failures.push(format!("{endpoint}: {cause}"));
+                may_be_duplicate |= !causes.any(|cause| cause.is::<ConnectError>());
+                failures.push(describe_status(&self.members[member], &status));
                 self.prefer_next_member(member);
             }
 
@@ -141,31 +151,43 @@ impl Failover {
 /// Sends a request to one member. A token that is missing or expired is replaced once.
 async fn send_as<Q: Clone, T, F: Future<Output = Result<T, Status>>>(
     login: Option<&Login>,
-    channel: &Channel,
+    (channel, may_redirect): (&Channel, bool),
     request: Q,
     rpc: &impl Fn(Channel, Request<Q>) -> F,
 ) -> Result<T, Status> {
     let call = |token| {
         rpc(
             channel.clone(),
-            require_leader(with_token(token, request.clone())),
+            require_service(with_token(token, request.clone()), may_redirect),
         )
     };
     match login {
-        Some(login) => login.call(fetch_token(login, channel.clone()), call).await,
+        Some(login) => {
+            login
+                .call(fetch_token(login, channel.clone(), may_redirect), call)
+                .await
+        }
         None => call(None).await,
     }
 }
 
-async fn fetch_token(login: &Login, channel: Channel) -> Result<Option<Token>, Status> {
-    let to_request = |request| require_leader(Request::new(request));
+async fn fetch_token(
+    login: &Login,
+    channel: Channel,
+    may_redirect: bool,
+) -> Result<Option<Token>, Status> {
+    let to_request = |request| require_service(Request::new(request), may_redirect);
     login.fetch_token(channel, to_request).await
 }
 
-/// Makes a member without a leader refuse the call, or end the watch, instead of staying silent.
-fn require_leader<Q>(mut request: Request<Q>) -> Request<Q> {
+/// Makes a member without a leader refuse the call, or end the watch, instead of staying silent. With
+/// `may_redirect`, a member that drains its clients refuses it too.
+fn require_service<Q>(mut request: Request<Q>, may_redirect: bool) -> Request<Q> {
     let metadata = request.metadata_mut();
     metadata.insert(proto::HAS_LEADER, MetadataValue::from_static("true"));
+    if may_redirect {
+        metadata.insert(REDIRECT_HEADER, MetadataValue::from_static("true"));
+    }
     request
 }
 

@@ -88,7 +88,7 @@ impl Login {
     pub async fn fetch_token(
         &self,
         channel: Channel,
-        to_request: fn(AuthenticateRequest) -> Request<AuthenticateRequest>,
+        to_request: impl Fn(AuthenticateRequest) -> Request<AuthenticateRequest>,
     ) -> Result<Option<Token>, Status> {
         let Some((name, password)) = self.credentials.clone() else {
             return Err(Status::unauthenticated(INVALID_TOKEN));

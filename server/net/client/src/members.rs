@@ -169,13 +169,6 @@ impl Members {
         &self.configured
     }
 
-    /// The configured endpoints with their channels, for a client that sends its own requests.
-    pub fn channels(&self) -> Vec<(String, Channel)> {
-        let endpoint_and_channel =
-            |member: &Member| (member.endpoint.clone(), member.channel.clone());
-        self.configured.iter().map(endpoint_and_channel).collect()
-    }
-
     /// The member at a URL from a member list, with this client's settings.
     ///
     /// # Errors

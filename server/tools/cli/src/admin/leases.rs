@@ -242,7 +242,7 @@ pub(super) async fn keep_renewing(
         Duration::from_secs(response.ttl.unsigned_abs()),
     );
     let members = Failover::new(
-        session.members.channels(),
+        session.members.configured().to_vec(),
         Duration::ZERO,
         ttl / ATTEMPT_DIVISOR,
     );
