@@ -229,6 +229,8 @@ impl Bed {
             ids.push(id);
             servers.push(server);
         }
+        // A member judges its health only after its first check of the leader, which takes up to two ticks.
+        tokio::time::sleep(Duration::from_millis(500)).await;
         Self {
             effects: Vec::new(),
             servers,

@@ -157,6 +157,15 @@ impl Schedule {
 
     /// Gives the other members a second fault, a distance, or another program.
     fn draw_others(&mut self, rng: &mut StdRng, first: usize, first_fault: Fault) {
+        // Shared storage gives all members the same fault.
+        if matches!(first_fault, Fault::SlowSyncs(_)) && rng.random_bool(0.2) {
+            let planned = self.faults[0];
+            self.faults = (0..self.members())
+                .map(|member| PlannedFault { member, ..planned })
+                .collect();
+            return;
+        }
+
         let mut others: Vec<usize> = (0..self.voters).filter(|other| *other != first).collect();
         if rng.random_bool(0.2) {
             self.etcd_members = others

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, process::Command, time::Duration};
 use e2e::{
     Etcdctl, Kind, Member, Server,
     availability::{Bed, Client, Fault, HANG, Outcome, unix_millis},
-    client::{channel, eventually, leader, put, renew, status},
+    client::{channel, eventually, get, leader, put, renew, status},
     etcdctl::assert_success,
     process::page,
     root, setting, tool,
@@ -18,6 +18,7 @@ use proto::{
     health::{
         HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
     },
+    v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
 };
 use tokio::time::sleep;
 
@@ -175,6 +176,11 @@ async fn watches_leave_a_hung_disk_beside_etcd() {
     assert!(assert_success(etcdctl.run(&["get", "--consistency=s", "steady"])).contains("steady"));
     let python = bed.start_client(python(), &ALL);
     assert_no_failure(&python);
+    let endpoints = ALL.map(|member| bed.servers[member].url()).join(",");
+    let usage = ["du", "--command-timeout=1000s", "--endpoints", &endpoints];
+    let folder = tempfile::tempdir().unwrap();
+    let mut usage = e2e::Process::cairn(&folder.path().join("log"), &usage, &[]);
+    assert!(usage.wait_for_exit().success(), "{}", usage.log());
 
     // Without a quorum it stops draining, and still names the cause.
     bed.inject(1, Fault::Killed);
@@ -213,13 +219,18 @@ async fn clients_leave_a_member_that_is_cut_off_and_return() {
 #[tokio::test]
 #[ignore = "half a minute: make full SHARD=unhealthy"]
 async fn clients_leave_two_of_five() {
-    let faults = [
-        (1, Fault::Throttled(10), "SlowNetwork"),
-        (0, SLOW, "SlowDisk"),
-    ];
+    let faults = [(1, SLOW, "SlowDisk"), (0, SLOW, "SlowDisk")];
     let (bed, client) = assert_clients_leave(&[Kind::Cairn; 5], go(), &faults).await;
     wait_until_served_by(&bed.start_client(go(), &[0]), &bed.ids[..1]).await;
     // No call fails because two members turn it away.
+    assert_no_failure(&client);
+}
+
+#[tokio::test]
+#[ignore = "half a minute: make full SHARD=unhealthy"]
+async fn clients_leave_a_follower_without_cpu() {
+    let faults = [(1, Fault::Throttled(10), "SlowNetwork")];
+    let (_bed, client) = assert_clients_leave(&THREE, go(), &faults).await;
     assert_no_failure(&client);
 }
 
@@ -363,6 +374,64 @@ async fn nothing_changes_if_all_disks_are_slow() {
             .iter()
             .all(|server| !server.log().contains(UNHEALTHY))
     );
+}
+
+#[tokio::test]
+#[ignore = "ten seconds of waiting: make full SHARD=unhealthy"]
+async fn stall_of_all_disks_keeps_the_leader() {
+    let mut bed = Bed::start(&THREE, &[]).await;
+    let client = bed.start_client(go(), &ALL);
+    let term = status(bed.servers[0].url()).await.raft_term;
+    for member in ALL {
+        bed.inject(member, HANG);
+    }
+    sleep(Duration::from_secs(6)).await;
+    bed.heal();
+    wait_until_served_by(&client, &bed.ids).await;
+    assert_eq!(status(bed.servers[0].url()).await.raft_term, term);
+}
+
+#[tokio::test]
+#[ignore = "ten seconds of waiting: make full SHARD=unhealthy"]
+async fn abandoned_lock_call_spares_the_lock_that_its_client_took_later() {
+    let mut bed = Bed::start(&THREE, &[]).await;
+    let [at_leader, at_follower] = [0, 1].map(|member| channel(bed.servers[member].url()));
+    let lock = |channel, lease| async move {
+        let request = LockRequest {
+            name: "l".into(),
+            lease,
+        };
+        LockClient::new(channel)
+            .lock(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .key
+    };
+    for id in [1, 2] {
+        LeaseClient::new(at_leader.clone())
+            .lease_grant(LeaseGrantRequest { id, ttl: 600 })
+            .await
+            .unwrap();
+    }
+    let key = lock(at_leader.clone(), 1).await;
+    let waiting = tokio::spawn(lock(at_follower, 2));
+    let url = bed.servers[0].url().to_owned();
+    eventually("a waiter", async || get(&url, "l/2", false).await.ok_or(())).await;
+
+    bed.inject(1, Fault::CutOff);
+    waiting.abort();
+    LockClient::new(at_leader.clone())
+        .unlock(UnlockRequest { key })
+        .await
+        .unwrap();
+    lock(at_leader, 2).await;
+    sleep(Duration::from_secs(3)).await;
+    bed.heal();
+    for _ in 0..2 {
+        put(bed.servers[1].url(), "k", "v").await;
+    }
+    assert!(get(&url, "l/2", false).await.is_some());
 }
 
 #[tokio::test]

@@ -421,12 +421,14 @@ async fn alarm_lasts_only_while_a_majority_lacks_space() {
     volumes[1].clear();
     wait_writes_accepted(&url).await;
 
-    // The alarm does not depend on the member that has raised it.
+    // A member that stops does not end the alarm, and the others need no answer from it to end it.
     volumes[1].fill(MIN_FREE_BYTES / 2);
     wait_writes_refused(&url).await;
     servers[0].kill();
-    wait_writes_accepted(&url).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(alarms(&url).await.len(), 1);
     volumes.iter().for_each(Volume::clear);
+    wait_writes_accepted(&url).await;
     servers[0].restart();
     wait_for_equal_hashes(&[servers[0].url(), servers[1].url(), &url]).await;
     assert!(alarms(&url).await.is_empty());
@@ -462,11 +464,14 @@ async fn member_exits_without_its_data() {
         "rm -r data",
         "rm data/member/wal/*.wal",
         "rm -r data/member/engine",
-        "cp -a data/member/wal copy && mv data/member/wal old && mv copy data/member/wal",
+        "cd data/member/wal && cp *.wal copy && mv copy *.wal",
     ];
     for damage in damages {
         let folder = tempfile::tempdir().unwrap();
         let mut server = Server::start(Kind::Cairn, folder.path(), &SHORT_LOG_FLAGS);
+        // The first check creates the ballast.
+        let ballast = folder.path().join("data/member/ballast");
+        eventually("a check", async || ballast.metadata()).await;
         let mut shell = std::process::Command::new("sh");
         assert!(
             shell

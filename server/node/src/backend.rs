@@ -412,7 +412,10 @@ impl Backend for NodeBackend {
         let shared = &self.shared;
         let stops_on_defrag = shared.settings.stop_service_on_defrag;
         let is_defragmenting = shared.counters.defragmenting.load(Ordering::Relaxed) > 0;
+        // An election is no reason to send clients away.
+        let lacks_leader = shared.leaderless_for() > Some(shared.settings.election_timeout);
         shared.site.check_primary().is_ok()
+            && !lacks_leader
             && !(stops_on_defrag && is_defragmenting)
             && self.probe_problem().is_none()
     }

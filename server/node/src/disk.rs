@@ -6,9 +6,10 @@
 //! ballast file holds no data, but occupies space that is freed for the next start if the disk fills up anyway.
 
 use std::{
+    ffi::OsString,
     fs::{self, File},
     io::{self, ErrorKind, Write},
-    os::unix::fs::MetadataExt,
+    os::unix::fs::{DirEntryExt, MetadataExt},
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -163,37 +164,34 @@ fn allocate_file(path: &Path, bytes: u64) -> io::Result<()> {
 /// The state between two checks.
 struct Watcher {
     policy: Policy,
-    /// The log's folder as it was at the start. While it is open, no new folder can get its inode number.
-    log_folder: File,
+    /// The name and the inode of the log's newest segment. The log keeps it open, so no other file can get that inode.
+    newest_segment: Option<(OsString, u64)>,
     is_low: bool,
 }
 
 impl Watcher {
     /// Fails if the next start would not find what this member writes now.
-    fn check_folders(&self) -> io::Result<()> {
+    fn check_folders(&mut self) -> io::Result<()> {
         let Policy {
             log_folder,
             member_folder,
             engines,
             ..
         } = &self.policy;
-        let is_segment =
-            |file: fs::DirEntry| file.path().extension().is_some_and(|end| end == "wal");
-        let has_log = || -> io::Result<bool> {
-            Ok(
-                fs::metadata(log_folder)?.ino() == self.log_folder.metadata()?.ino()
-                    && fs::read_dir(log_folder)?.flatten().any(is_segment),
-            )
-        };
-        let missing = match has_log() {
-            Ok(true) if engines.exists() => None,
-            Ok(true) => Some(member_folder),
-            Ok(false) => Some(log_folder),
-            Err(error) if error.kind() == ErrorKind::NotFound => Some(log_folder),
+        let found = match find_newest_segment(log_folder) {
+            Err(error) if error.kind() == ErrorKind::NotFound => None,
             // Such as a lack of file descriptors. A failed disk shows in the next write.
-            Err(_) => None,
+            found => found.unwrap_or_else(|_| self.newest_segment.clone()),
         };
-        if let Some(folder) = missing {
+        let has_log = match (&self.newest_segment, &found) {
+            (Some(old), Some(new)) => old == new || old.0 < new.0,
+            (_, found) => found.is_some(),
+        };
+        self.newest_segment = found;
+
+        let missing = [(has_log, log_folder), (engines.exists(), member_folder)];
+        let missing = missing.into_iter().find(|(exists, _)| !exists);
+        if let Some((_, folder)) = missing {
             return Err(io::Error::other(format!(
                 "the data in {} was deleted, moved or replaced, so further writes would be lost. Remove this \
                  member from its cluster and add it again, or restore a backup",
@@ -241,17 +239,21 @@ impl Watcher {
     }
 }
 
+fn find_newest_segment(log_folder: &Path) -> io::Result<Option<(OsString, u64)>> {
+    let files: Vec<fs::DirEntry> = fs::read_dir(log_folder)?.collect::<io::Result<_>>()?;
+    let is_segment = |file: &&fs::DirEntry| file.path().extension().is_some_and(|end| end == "wal");
+    let segments = files.iter().filter(is_segment);
+    Ok(segments.map(|file| (file.file_name(), file.ino())).max())
+}
+
 /// Checks the data directory periodically.
 pub(crate) async fn watch(shared: Arc<Shared>, policy: Policy) {
     let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut watcher = match File::open(&policy.log_folder) {
-        Ok(log_folder) => Watcher {
-            policy,
-            log_folder,
-            is_low: false,
-        },
-        Err(error) => return shared.fail_node(error),
+    let mut watcher = Watcher {
+        policy,
+        newest_segment: None,
+        is_low: false,
     };
 
     loop {

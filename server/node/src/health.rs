@@ -185,15 +185,16 @@ fn describe(reason: Reason, verdict: Verdict) -> String {
 /// The error for probes.
 pub(crate) fn probe_problem(shared: &Shared) -> Option<String> {
     let verdict = verdict(shared);
-    // The verdict learns of a new leader a tick later than clients do.
+    // Probes notice a missing leader themselves, and report it in etcd's words.
     let blocked_by = verdict
         .blocked_by
-        .filter(|reason| *reason != Reason::NoLeader || shared.leader() == 0);
+        .filter(|reason| *reason != Reason::NoLeader);
+    let lacks_quorum = verdict.is_commit_hung && shared.leader() != 0;
     let reason = verdict
         .reason
         .filter(|_| verdict.is_draining)
         .or(blocked_by)
-        .or(verdict.is_commit_hung.then_some(Reason::NoLeader))?;
+        .or(lacks_quorum.then_some(Reason::NoLeader))?;
     Some(describe(reason, verdict))
 }
 

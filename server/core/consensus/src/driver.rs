@@ -469,7 +469,7 @@ impl Driver {
             MessageType::MsgRequestVote if message.context == raft::CAMPAIGN_TRANSFER => {
                 self.forwarding.transferred_term = message.term
             }
-            MessageType::MsgHeartbeat if self.is_write_hung() => {
+            MessageType::MsgHeartbeat if self.ignores_heartbeats() => {
                 return self.step_without_response(message, |_| true);
             }
             MessageType::MsgHeartbeat => self.repeat_lost_acknowledgement(&message),

@@ -2,7 +2,7 @@
 //!
 //! A member first finds a symptom in its own measurements (`health/vitals.rs`). Only then does it ask its peers for their
 //! [`Report`]. It drains its clients if a majority without it is much better off. So no member leaves a cluster in which
-//! all are slow. An unhealthy member keeps replicating and voting.
+//! all are slow. A slow member keeps replicating and voting.
 //!
 //! A leader hands over only if it hangs. A slow one commits through its followers, and each new leader restarts the time
 //! of all leases.
@@ -105,7 +105,7 @@ pub struct Verdict {
     pub blocked_by: Option<Reason>,
     /// Whether its entries wait in vain for their commit, which is the fault of others.
     pub is_commit_hung: bool,
-    /// Whether so many voters lack disk space that the rest is no quorum. `None` unless their answers are known.
+    /// Whether so many voters lack disk space that the rest is no quorum. `None` if that depends on silent ones.
     pub quorum_lacks_space: Option<bool>,
 }
 
@@ -271,10 +271,10 @@ impl Monitor {
             Some(Reason::StalledApply) => symptom.filter(|_| is_stuck),
             _ => is_stuck.then_some(Reason::FarBehind),
         };
-        // These two are wrong however the others fare.
+        // These are wrong however the others fare.
         let plain_fault = (self.vitals.write_pending_for >= limit)
             .then_some(Reason::HungDisk)
-            .or(symptom.filter(|symptom| *symptom == Reason::NoLeader));
+            .or(symptom.filter(|symptom| matches!(symptom, Reason::NoLeader | Reason::LowSpace)));
         let episode_reason = self.episode.as_ref().map(|episode| episode.reason);
         self.verdict = Verdict {
             reason: episode_reason.or(plain_fault),
@@ -296,6 +296,10 @@ impl Monitor {
             delay: self.vitals.delay(),
             round_trip: self.vitals.round_trip,
         };
+        driver.stalls.is_leader_as_slow = matches!(
+            self.answer_of(driver.node.raft.leader_id, now),
+            Some(Answer::Report(leader)) if leader.delay.saturating_mul(SLOWER_FACTOR) > self.report.delay
+        );
         driver.failover.campaigns_last =
             self.episode.is_some() || self.vitals.round_trip > self.tick;
 
@@ -377,9 +381,9 @@ impl Monitor {
     /// Whether clients would fare better at the peer `id`.
     fn is_better_off(&self, id: u64, reason: Reason, now: Duration) -> bool {
         let is_known = (self.episode.as_ref()).is_some_and(|episode| episode.reason == reason);
-        // A member that is cut off cannot know more, and lost answers are a part of a slow network.
+        // A member that cannot serve at all need not know more, and lost answers are a part of a slow network.
         if self.is_silent(id, now)
-            && (reason == Reason::NoLeader
+            && (matches!(reason, Reason::NoLeader | Reason::HungDisk)
                 || (reason == Reason::SlowNetwork && self.episode.is_some()))
         {
             return true;
@@ -406,22 +410,20 @@ impl Monitor {
         }
     }
 
-    /// A voter that does not answer counts as one with space: refusing writes would not bring it back.
     fn judge_space(&self, driver: &Driver, now: Duration) -> Option<bool> {
-        self.asks_since?;
-        let raft = &driver.node.raft;
-        let mut with_space = usize::from(raft.promotable() && !self.lacks_space);
-        for id in other_voters(driver) {
-            with_space += match self.answer_of(id, now) {
-                Some(Answer::Report(report)) => usize::from(!report.lacks_space),
-                None if !self.is_silent(id, now) => return None,
-                _ => 1,
-            };
-        }
         // A joining member knows no voters yet.
-        self.vitals
-            .has_caught_up
-            .then_some(with_space < quorum(driver))
+        self.asks_since.filter(|_| self.vitals.has_caught_up)?;
+        let mut with_space = usize::from(driver.node.raft.promotable() && !self.lacks_space);
+        let mut unknown = 0;
+        for id in other_voters(driver) {
+            match self.answer_of(id, now) {
+                Some(Answer::Report(report)) => with_space += usize::from(!report.lacks_space),
+                Some(Answer::NoReport) => with_space += 1,
+                Some(Answer::Down) | None => unknown += 1,
+            }
+        }
+        let lacks_space = with_space < quorum(driver);
+        (lacks_space == (with_space + unknown < quorum(driver))).then_some(lacks_space)
     }
 
     fn answer_of(&self, id: u64, now: Duration) -> Option<Answer> {

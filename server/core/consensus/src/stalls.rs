@@ -1,17 +1,14 @@
-//! Only progress is evidence. Raft takes a heartbeat for a sign of life, but a member with a hung disk still sends and
-//! answers heartbeats, because raft never waits for the disk here.
+//! Only progress is evidence. Raft takes a heartbeat for a sign of life, but a member with a hung disk still answers
+//! heartbeats, because raft never waits for the disk here. So a follower whose write hangs falls silent, as an etcd does.
+//! It then confirms no read, and check-quorum deposes a leader that depends on it.
 //!
-//! - A follower whose write hangs stops answering heartbeats. It then confirms no read, and keeps no leader in office.
-//! - A leader whose entries come no closer to their commit steps down.
-
-use raft::{INVALID_ID, ProgressState, StateRole};
+//! No leader steps down only because its entries wait. On a thin link, or in a stall of all disks, its successor would do
+//! no better, and would restart the time of all leases.
 
 use crate::Driver;
 
-/// A write hangs after this many election timeouts. Check-quorum needs one more, so syncs of up to three keep a leader.
+/// A write or a commit hangs after this many election timeouts.
 pub(crate) const HUNG_AFTER: u32 = 2;
-/// A leader steps down after this many election timeouts without progress.
-const STEP_DOWN_AFTER: usize = HUNG_AFTER as usize + 1;
 
 #[derive(Debug, Default)]
 pub(crate) struct Stalls {
@@ -19,8 +16,8 @@ pub(crate) struct Stalls {
     pub write: Stall,
     /// The commit index, while entries wait for their commit.
     commit: Stall,
-    /// On a leader, the followers' way to that commit.
-    replication: Stall,
+    /// Whether the leader reports a disk that is as slow as this member's.
+    pub is_leader_as_slow: bool,
 }
 
 /// A number that changes with each progress, while there is work.
@@ -45,48 +42,28 @@ impl Stall {
 impl Driver {
     pub(crate) fn tick_stalls(&mut self) {
         let log = &self.node.raft.raft_log;
-        let commit = (log.committed < log.last_index()).then_some(log.committed);
-        let replication = commit.and(self.replication_position());
-        self.stalls.commit.tick(commit);
-        self.stalls.replication.tick(replication);
+        self.stalls
+            .commit
+            .tick((log.committed < log.last_index()).then_some(log.committed));
         self.stalls
             .write
             .tick(self.inflight_writes.oldest_unfinished());
-
-        if self.stalls.replication.ticks > STEP_DOWN_AFTER * self.config.election_ticks {
-            tracing::warn!("stepped down to follower, because no entry is committed");
-            let term = self.term();
-            self.node.raft.become_follower(term, INVALID_ID);
-        }
     }
 
     pub(crate) fn is_write_hung(&self) -> bool {
-        self.stalls.write.ticks >= HUNG_AFTER as usize * self.config.election_ticks
+        self.is_hung(&self.stalls.write)
     }
 
     pub(crate) fn is_commit_hung(&self) -> bool {
-        self.stalls.commit.ticks >= HUNG_AFTER as usize * self.config.election_ticks
+        self.is_hung(&self.stalls.commit)
     }
 
-    /// Grows with each commit, and whenever a voter comes closer to the first uncommitted entry. `None` unless this
-    /// member leads other voters.
-    fn replication_position(&self) -> Option<u64> {
-        let raft = &self.node.raft;
-        let (log, members) = (&raft.raft_log, raft.prs());
-        if raft.state != StateRole::Leader || members.is_singleton() {
-            return None;
-        }
-        let mut position = log.committed;
-        for (_, voter) in members
-            .iter()
-            .filter(|(id, _)| members.conf().voters().contains(**id))
-        {
-            // A snapshot shows no progress until its end, and an election would restart it.
-            if voter.state == ProgressState::Snapshot {
-                return None;
-            }
-            position = position.wrapping_add(voter.matched.min(log.committed + 1));
-        }
-        Some(position)
+    /// A leader that hangs too needs no push: it hands over if a better member exists.
+    pub(crate) fn ignores_heartbeats(&self) -> bool {
+        self.is_write_hung() && !self.stalls.is_leader_as_slow
+    }
+
+    fn is_hung(&self, stall: &Stall) -> bool {
+        stall.ticks >= HUNG_AFTER as usize * self.config.election_ticks
     }
 }

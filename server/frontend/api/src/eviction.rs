@@ -27,8 +27,11 @@ use crate::{deadline, gate::API_VERSION_KEY};
 /// How long a call is refused. Go's client makes about eight attempts meanwhile, which hardly all reach one of several
 /// members.
 const PATIENCE: Duration = Duration::from_millis(100);
-/// A call is refused for at most one in this many parts of its timeout.
+/// A call is refused for at most one in this many parts of its timeout. After less than such a part of that time, it
+/// counts as a new call.
 const PATIENCE_DIVISOR: u32 = 10;
+/// So many more calls than stay away may come back by chance, or only look like earlier ones.
+const CHANCE_RETURNS: u64 = 3;
 /// How long a refused call is remembered: longer than any round trip on which a client can work.
 const REFUSAL_LIFETIME: Duration = Duration::from_secs(10);
 /// Maximum number of remembered calls. Further ones are served.
@@ -37,7 +40,7 @@ const MAX_REFUSALS: usize = 1 << 16;
 const HANDSHAKE_DELAY: Duration = Duration::from_millis(400);
 /// The only error after which etcd's Go client repeats a write.
 const GO_RETRY_MESSAGE: &str = "there is no connection available";
-/// `cairn grpc-proxy` sends this header while it has another member to try. It comes back with a refusal.
+/// `cairn grpc-proxy` and Cairn's commands send this header while they have another member to try. It comes back with a refusal.
 const REDIRECT_HEADER: &str = "cairn-redirect";
 const GO_TOKEN_KEY: &str = "token";
 const USER_AGENT: &str = "user-agent";
@@ -142,6 +145,8 @@ struct Attempt {
     hash: u64,
     at: Instant,
     timeout: Option<Duration>,
+    /// Whether a body or a timeout can tell it from other calls of its method.
+    is_distinct: bool,
 }
 
 /// What is known of a call.
@@ -179,14 +184,16 @@ impl Refusals {
 
         // A retry has used up some of its timeout, and an equal new call has not. Without a timeout both look the same.
         first.timeout = first.timeout.max(attempt.timeout);
-        let is_due = match first.timeout.zip(attempt.timeout) {
-            Some((whole, left)) => whole - left >= PATIENCE.min(whole / PATIENCE_DIVISOR),
-            None => attempt.at >= first.at + PATIENCE,
+        let (patience, waited) = match first.timeout.zip(attempt.timeout) {
+            Some((whole, left)) => (PATIENCE.min(whole / PATIENCE_DIVISOR), whole - left),
+            None => (PATIENCE, attempt.at - first.at),
         };
-        if is_due {
+        if waited >= patience {
             Standing::Due
-        } else {
+        } else if waited >= patience / PATIENCE_DIVISOR {
             Standing::Repeated
+        } else {
+            Standing::New
         }
     }
 }
@@ -265,10 +272,12 @@ impl Visit {
         let attempt = || {
             let mut hasher = DefaultHasher::new();
             (self.address, path, body).hash(&mut hasher);
+            let timeout = header(deadline::TIMEOUT_HEADER).and_then(deadline::parse_timeout);
             Attempt {
                 hash: hasher.finish(),
                 at: Instant::now(),
-                timeout: header(deadline::TIMEOUT_HEADER).and_then(deadline::parse_timeout),
+                timeout,
+                is_distinct: timeout.is_some() || !body.is_empty(),
             }
         };
         if !is_repeatable || !self.refuses(attempt()) {
@@ -279,10 +288,15 @@ impl Visit {
     }
 
     fn refuses(&self, attempt: Attempt) -> bool {
-        if 2 * self.returned_calls.load(Relaxed) > self.refused_calls.load(Relaxed) {
+        if 2 * self.returned_calls.load(Relaxed) > self.refused_calls.load(Relaxed) + CHANCE_RETURNS
+        {
             return false;
         }
         let standing = self.eviction.refusals().record(attempt);
+        // All watches, for example, look the same. They say nothing about their client.
+        if !attempt.is_distinct {
+            return standing != Standing::Due;
+        }
         self.refused_calls
             .fetch_add(u64::from(standing == Standing::New), Relaxed);
         self.returned_calls
@@ -303,24 +317,30 @@ mod tests {
                 hash,
                 at: start + Duration::from_millis(at),
                 timeout: timeout.map(Duration::from_millis),
+                is_distinct: true,
             })
         })
     }
 
     #[test]
-    fn client_without_another_endpoint_waits_once() {
-        for timeouts in [[None; 4], [5000, 4950, 4900, 5000].map(Some)] {
-            let [first, second, third, other] = timeouts;
+    fn call_is_served_after_the_patience() {
+        for [first, second, third] in [[None; 3], [5000, 4950, 4900].map(Some)] {
             assert_eq!(
-                served([
-                    (1, 0, first),
-                    (1, 50, second),
-                    (1, 100, third),
-                    (2, 101, other)
-                ]),
-                [false, false, true, true]
+                served([(1, 0, first), (1, 50, second), (1, 100, third)]),
+                [false, false, true]
             );
         }
+    }
+
+    #[test]
+    fn client_whose_calls_all_come_back_is_no_longer_refused() {
+        let attempts: [_; 10] = std::array::from_fn(|n| (n as u64 / 2, n as u64 * 100, None));
+        assert_eq!(
+            served(attempts),
+            [
+                false, true, false, true, false, true, false, true, true, true
+            ]
+        );
     }
 
     #[test]
@@ -339,12 +359,10 @@ mod tests {
     fn equal_new_calls_are_no_retries() {
         let polls = [0, 500, 1000].map(|at| (1, at, Some(5000)));
         assert_eq!(served(polls), [false; 3]);
-    }
 
-    #[test]
-    fn one_returning_call_among_many_keeps_no_client() {
-        let attempts = [(1, 0, None), (2, 10, None), (1, 200, None), (3, 210, None)];
-        assert_eq!(served(attempts), [false, false, true, false]);
+        // One of them may have lost time at another member. That keeps no client either.
+        let polls = [5000, 5000, 4500, 5000].map(|timeout| (1, 0, Some(timeout)));
+        assert_eq!(served(polls), [false, false, true, false]);
     }
 
     #[test]
@@ -355,6 +373,7 @@ mod tests {
                 hash,
                 at,
                 timeout: None,
+                is_distinct: true,
             })
         };
         for hash in 0..MAX_REFUSALS as u64 {

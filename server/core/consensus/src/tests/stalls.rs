@@ -50,34 +50,11 @@ fn healthy_majority_replaces_a_leader_that_a_hung_member_supports() {
 }
 
 #[test]
-fn leader_steps_down_when_only_heartbeats_arrive() {
+fn leader_stays_while_its_entries_are_on_their_way() {
     let mut cluster = led_by_first(&[1, 2, 3]);
     cluster.drops_message = |message| has_type(message, MessageType::MsgApp);
-    cluster.run_ticks(5 * TIMEOUT_TICKS);
     cluster.propose(1, "a");
-    cluster.run_ticks(3 * TIMEOUT_TICKS);
+    cluster.run_ticks(10 * TIMEOUT_TICKS);
     assert_eq!(role(&mut cluster, 1), Role::Leader);
-    cluster.run_ticks(2);
-    assert_eq!(role(&mut cluster, 1), Role::Follower);
-}
-
-#[test]
-fn slow_disks_of_all_keep_the_leader() {
-    let mut cluster = led_by_first(&[1, 2, 3]);
-    let term = cluster.node(1).driver.term();
-    for _ in 0..5 {
-        cluster
-            .nodes
-            .values_mut()
-            .for_each(|node| node.disk_hangs = true);
-        cluster.propose(1, "a");
-        cluster.run_ticks(5 * TIMEOUT_TICKS / 2);
-        cluster
-            .nodes
-            .values_mut()
-            .for_each(|node| node.disk_hangs = false);
-        cluster.settle();
-    }
-    assert_eq!((cluster.leader(), cluster.node(1).driver.term()), (1, term));
-    assert_eq!(cluster.agreed_applied_data().len(), 5);
+    assert!(cluster.node(1).driver.is_commit_hung());
 }
