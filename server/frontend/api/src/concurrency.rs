@@ -4,8 +4,6 @@
 //! The keys and the order of writes are those of etcd's Go package `concurrency`, so its clients share the same queue.
 //! All requests go through the backend with the caller's permissions.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use prost::Message;
 use proto::{
@@ -19,7 +17,6 @@ use proto::{
     mvccpb::{KeyValue, event::EventType},
 };
 use state::Error;
-use tokio::time::timeout;
 use tonic::{Request, Status};
 
 use crate::{
@@ -41,9 +38,6 @@ pub(crate) struct CallerBackend<B> {
     /// The client's connection details; `None` unless limits or the audit stream are enabled.
     client_info: Option<Box<ClientInfo>>,
 }
-
-/// A member that needs longer for a linearizable read counts as stalled.
-const PROMPT_READ: Duration = Duration::from_millis(500);
 
 /// Converts an error to the code `Unknown`. etcd's server calls itself through its own client, which drops error codes.
 pub(crate) fn with_code_unknown(error: Error) -> Status {
@@ -194,15 +188,11 @@ impl<B: KvBackend + LeaseBackend> CallerBackend<B> {
         then: Vec<RequestOp>,
         otherwise: Vec<RequestOp>,
     ) -> Result<TxnResponse, Error> {
-        self.txn(TxnRequest {
+        let request = TxnRequest {
             compare: vec![compare_create_revision(key, create_revision)],
             success: then,
             failure: otherwise,
-        })
-        .await
-    }
-
-    async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Error> {
+        };
         checks::validate_txn(&request, self.backend.limits().max_txn_ops)?;
         let mut response = self.backend.txn(&self.caller, request).await?;
         status::fill_header(&self.backend, &mut response.header);
@@ -218,37 +208,6 @@ impl<B: KvBackend + LeaseBackend> CallerBackend<B> {
         let then = vec![delete_op(key)];
         self.txn_if_created_at(key, create_revision, then, Vec::new())
             .await
-    }
-
-    /// Leaves a queue for a caller that is gone. If this member is stalled, the caller may meanwhile have taken the lock
-    /// through another member, with the same key. So a late deletion spares the first key of the queue.
-    async fn abandon_queue(
-        &self,
-        prefix: Bytes,
-        key: &Bytes,
-        create_revision: i64,
-    ) -> Result<TxnResponse, Error> {
-        if timeout(PROMPT_READ, self.backend.wait_linearizable()).await == Ok(Ok(())) {
-            return self.leave_queue(key, create_revision).await;
-        }
-        let is_first = Compare {
-            result: CompareResult::Greater as i32,
-            range_end: proto::keys::range_end(&prefix).into(),
-            ..compare_create_revision(&prefix, create_revision - 1)
-        };
-        let leave = TxnRequest {
-            compare: vec![compare_create_revision(key, create_revision)],
-            success: vec![delete_op(key)],
-            failure: Vec::new(),
-        };
-        self.txn(TxnRequest {
-            compare: vec![is_first],
-            success: Vec::new(),
-            failure: vec![RequestOp {
-                request: Some(request_op::Request::RequestTxn(leave)),
-            }],
-        })
-        .await
     }
 
     /// Watches a key or a range, starting at a revision.
@@ -417,15 +376,10 @@ impl<B: KvBackend + LeaseBackend> Drop for QueueEntry<B> {
         }
         let caller_backend = self.caller_backend.clone();
         let create_revision = self.create_revision;
-        let (prefix, key) = (
-            std::mem::take(&mut self.prefix),
-            std::mem::take(&mut self.key),
-        );
+        let key = std::mem::take(&mut self.key);
         tokio::spawn(async move {
             // If the delete fails, the key is deleted when its lease expires.
-            let _ = caller_backend
-                .abandon_queue(prefix, &key, create_revision)
-                .await;
+            let _ = caller_backend.leave_queue(&key, create_revision).await;
         });
     }
 }
