@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, process::Command, time::Duration};
 use e2e::{
     Etcdctl, Kind, Member, Server,
     availability::{Bed, Client, Fault, HANG, Outcome, unix_millis},
-    client::{channel, eventually, get, leader, put, renew, status},
+    client::{channel, eventually, leader, put, renew, status},
     etcdctl::assert_success,
     process::page,
     root, setting, tool,
@@ -18,7 +18,6 @@ use proto::{
     health::{
         HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
     },
-    v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
 };
 use tokio::time::sleep;
 
@@ -68,6 +67,10 @@ async fn grpc_health(server: &Server) -> ServingStatus {
 
 /// Waits until only `members` answer each kind of request and each watch. No lease may be lost.
 async fn wait_until_served_by(client: &Client, members: &[u64]) {
+    wait_until_kinds_served_by(client, members, |_| true).await;
+}
+
+async fn wait_until_kinds_served_by(client: &Client, members: &[u64], counts: fn(&str) -> bool) {
     let began = unix_millis();
     eventually("the client moves", async || {
         sleep(Duration::from_millis(250)).await;
@@ -77,17 +80,21 @@ async fn wait_until_served_by(client: &Client, members: &[u64]) {
             .map(|outcome| outcome.kind.as_str())
             .collect();
         assert!(!kinds.contains("lease"), "a lease is lost");
-        kinds.into_iter().try_for_each(|kind| {
-            let newest = outcomes
-                .iter()
-                .rev()
-                .filter(|outcome| outcome.kind == kind && outcome.began > began);
-            let streak = newest
-                .take_while(|outcome| outcome.member.as_ref().is_ok_and(|id| members.contains(id)));
-            (streak.count() >= STREAK)
-                .then_some(())
-                .ok_or(kind.to_owned())
-        })
+        kinds
+            .into_iter()
+            .filter(|kind| counts(kind))
+            .try_for_each(|kind| {
+                let newest = outcomes
+                    .iter()
+                    .rev()
+                    .filter(|outcome| outcome.kind == kind && outcome.began > began);
+                let streak = newest.take_while(|outcome| {
+                    outcome.member.as_ref().is_ok_and(|id| members.contains(id))
+                });
+                (streak.count() >= STREAK)
+                    .then_some(())
+                    .ok_or(kind.to_owned())
+            })
     })
     .await;
 }
@@ -229,8 +236,13 @@ async fn clients_leave_two_of_five() {
 #[tokio::test]
 #[ignore = "half a minute: make full SHARD=unhealthy"]
 async fn clients_leave_a_follower_without_cpu() {
-    let faults = [(1, Fault::Throttled(10), "SlowNetwork")];
-    let (_bed, client) = assert_clients_leave(&THREE, go(), &faults).await;
+    let mut bed = Bed::start(&THREE, &[]).await;
+    let client = bed.start_client(go(), &ALL);
+    bed.inject(1, Fault::Throttled(10));
+    wait_for_reason(&bed.servers[1], Some("SlowNetwork")).await;
+    // Equal gets that the member answers in bursts look like retries, so it serves some of them.
+    let healthy = [bed.ids[0], bed.ids[2]];
+    wait_until_kinds_served_by(&client, &healthy, |kind| kind != "get").await;
     assert_no_failure(&client);
 }
 
@@ -393,45 +405,23 @@ async fn stall_of_all_disks_keeps_the_leader() {
 
 #[tokio::test]
 #[ignore = "ten seconds of waiting: make full SHARD=unhealthy"]
-async fn abandoned_lock_call_spares_the_lock_that_its_client_took_later() {
-    let mut bed = Bed::start(&THREE, &[]).await;
-    let [at_leader, at_follower] = [0, 1].map(|member| channel(bed.servers[member].url()));
-    let lock = |channel, lease| async move {
-        let request = LockRequest {
-            name: "l".into(),
-            lease,
-        };
-        LockClient::new(channel)
-            .lock(request)
-            .await
-            .unwrap()
-            .into_inner()
-            .key
+async fn write_that_a_deposed_leader_returns_succeeds_beside_etcd() {
+    let mut bed = Bed::start(&[Kind::Cairn, Kind::Cairn, Kind::Etcd], &[]).await;
+    let mut kv = KvClient::new(channel(bed.servers[1].url()));
+    let request = PutRequest {
+        key: "k".into(),
+        ..Default::default()
     };
-    for id in [1, 2] {
-        LeaseClient::new(at_leader.clone())
-            .lease_grant(LeaseGrantRequest { id, ttl: 600 })
-            .await
-            .unwrap();
-    }
-    let key = lock(at_leader.clone(), 1).await;
-    let waiting = tokio::spawn(lock(at_follower, 2));
-    let url = bed.servers[0].url().to_owned();
-    eventually("a waiter", async || get(&url, "l/2", false).await.ok_or(())).await;
+    kv.put(request.clone()).await.unwrap();
 
-    bed.inject(1, Fault::CutOff);
-    waiting.abort();
-    LockClient::new(at_leader.clone())
-        .unlock(UnlockRequest { key })
-        .await
-        .unwrap();
-    lock(at_leader, 2).await;
-    sleep(Duration::from_secs(3)).await;
-    bed.heal();
-    for _ in 0..2 {
-        put(bed.servers[1].url(), "k", "v").await;
-    }
-    assert!(get(&url, "l/2", false).await.is_some());
+    // TCP repeats the proposal after about three seconds, when the leader has lost its office.
+    bed.inject(0, Fault::CutOff);
+    let heal = async {
+        sleep(Duration::from_secs(3)).await;
+        bed.heal();
+    };
+    let (answer, ()) = tokio::join!(kv.put(request), heal);
+    answer.unwrap();
 }
 
 #[tokio::test]

@@ -23,6 +23,8 @@ const SECOND_ROUND_AFTER: Duration = Duration::from_secs(5);
 /// probes fail, and after the second it reports a hung disk.
 const BLOCKED_RAFT_ELECTION_TIMEOUTS: u32 = 2;
 const HUNG_RAFT_ELECTION_TIMEOUTS: u32 = 5;
+/// The field of a report by which a member says that it accepts a proposal only in its term.
+const CHECKS_TERMS: &str = "checks-terms=true";
 
 #[derive(Default)]
 pub(crate) struct Health {
@@ -31,8 +33,8 @@ pub(crate) struct Health {
     needs_answers: watch::Sender<bool>,
     /// See [`Verdict::quorum_lacks_space`].
     pub quorum_lacks_space: watch::Sender<Option<bool>>,
-    /// The peers whose last answer to a probe came from a Cairn.
-    cairn_peers: Mutex<HashSet<u64>>,
+    /// The peers whose last answer to a probe had [`CHECKS_TERMS`].
+    term_checking_peers: Mutex<HashSet<u64>>,
 }
 
 #[derive(Default)]
@@ -123,19 +125,24 @@ fn send_if_changed<T: Copy + PartialEq>(sender: &watch::Sender<T>, value: T) {
     sender.send_if_modified(|old| std::mem::replace(old, value) != value);
 }
 
-/// Records whether a peer is a Cairn.
-pub(crate) fn record_program(shared: &Shared, id: u64, is_cairn: bool) {
+/// Takes the report in a peer's answer to a probe. An etcd has none.
+pub(crate) fn record_probe(shared: &Shared, id: u64, report: Option<&str>) {
     let published = shared.published.load();
-    let mut cairn_peers = shared.health.cairn_peers.lock();
-    cairn_peers.insert(id);
-    cairn_peers.retain(|peer| published.members.get(*peer).is_some() && (*peer != id || is_cairn));
+    let mut peers = shared.health.term_checking_peers.lock();
+    peers.retain(|peer| *peer != id && published.members.get(*peer).is_some());
+    if report.is_some_and(|report| report.split(' ').any(|field| field == CHECKS_TERMS)) {
+        peers.insert(id);
+    }
 }
 
-/// Whether all voters are known to be Cairn.
-pub(crate) fn are_all_cairn(shared: &Shared) -> bool {
-    let (published, cairn_peers) = (shared.published.load(), shared.health.cairn_peers.lock());
+/// Whether each voter is known to accept a proposal only in the term in which it was made.
+pub(crate) fn do_all_check_terms(shared: &Shared) -> bool {
+    let (published, peers) = (
+        shared.published.load(),
+        shared.health.term_checking_peers.lock(),
+    );
     let mut voters = published.members.voters();
-    voters.all(|voter| voter.id == shared.settings.member_id || cairn_peers.contains(&voter.id))
+    voters.all(|voter| voter.id == shared.settings.member_id || peers.contains(&voter.id))
 }
 
 /// The reason, unless the whole cluster lacks a leader. The log has etcd's words for that.
@@ -230,13 +237,13 @@ pub(crate) fn write_metrics(shared: &Shared, text: &mut Text) {
     );
 }
 
-/// This member's report, such as `well=true connected=true delay-us=1200 round-trip-us=300 lacks-space=false links=2`.
+/// This member's report, such as `well=true connected=true delay-us=1200 round-trip-us=300 lacks-space=false links=2 …`.
 /// Readers ignore further fields. Cairn before 0.2.9 has only the first four.
 pub(crate) fn format_report(shared: &Shared) -> String {
     let report = shared.health.state.lock().report;
     let traffic = shared.transport().map(|transport| transport.traffic());
     format!(
-        "well={} connected={} delay-us={} round-trip-us={} lacks-space={} links={}",
+        "well={} connected={} delay-us={} round-trip-us={} lacks-space={} links={} {CHECKS_TERMS}",
         report.is_well,
         report.can_serve,
         report.delay.as_micros(),

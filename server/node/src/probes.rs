@@ -50,7 +50,7 @@ async fn probe(shared: Arc<Shared>, id: u64, urls: Vec<String>, may_log_drift: b
         .counters
         .snapshots
         .record_round_trip(id, response.took);
-    super::health::record_program(&shared, id, response.engine_format.is_some());
+    super::health::record_probe(&shared, id, response.health.as_deref());
     let supports_engine_files = response.engine_format == Some(engine::FORMAT_VERSION);
     shared
         .snapshots

@@ -335,14 +335,16 @@ impl Raft {
         let status = self.driver.status();
         shared.revocations.forget_until(status.applied);
         self.pending.proposals.extend(self.pending.unsent.drain(..));
-        let mut lost = self.pending.taken.tick(
-            shared.published.load().applied.term,
-            self.driver.return_ticks(),
-        );
         // An etcd accepts a proposal of any term, so it could apply a failed request after a later one.
-        if !lost.is_empty() && !health::are_all_cairn(shared) {
-            lost.clear();
-        }
+        let return_ticks = if health::do_all_check_terms(shared) {
+            self.driver.return_ticks()
+        } else {
+            usize::MAX
+        };
+        let lost = self
+            .pending
+            .taken
+            .tick(shared.published.load().applied.term, return_ticks);
         shared
             .counters
             .failed_proposals

@@ -120,22 +120,15 @@ impl Eviction {
     }
 }
 
-/// Whether a client opens a stream again by itself: etcd's Go client, jetcd, and Cairn's own.
+/// Whether a client resumes a watch or a keepalive stream without a loss: etcd's Go client, jetcd, and Cairn's own. With a
+/// password, Go's client first logs in again, which an unhealthy member may not be able to answer.
 pub(crate) fn resumes_streams(metadata: &MetadataMap) -> bool {
     let agent = metadata
         .get(USER_AGENT)
         .and_then(|agent| agent.to_str().ok());
-    metadata.contains_key(API_VERSION_KEY)
+    (metadata.contains_key(API_VERSION_KEY) && !metadata.contains_key(GO_TOKEN_KEY))
         || metadata.contains_key(REDIRECT_HEADER)
         || agent.is_some_and(|agent| agent.starts_with("cairn") || agent.contains("grpc-java"))
-}
-
-/// Whether a client resumes a watch without a loss. Go's client first logs in again, and gives up if that times out.
-pub(crate) fn resumes_watches(metadata: &MetadataMap) -> bool {
-    let logs_in = metadata.contains_key(API_VERSION_KEY)
-        && metadata.contains_key(GO_TOKEN_KEY)
-        && !metadata.contains_key(REDIRECT_HEADER);
-    resumes_streams(metadata) && !logs_in
 }
 
 /// One attempt of a call.
@@ -188,7 +181,8 @@ impl Refusals {
             Some((whole, left)) => (PATIENCE.min(whole / PATIENCE_DIVISOR), whole - left),
             None => (PATIENCE, attempt.at - first.at),
         };
-        if waited >= patience {
+        // The time that a call has lost before its first refusal, as at a paused process, does not count.
+        if waited >= patience && attempt.at >= first.at + patience {
             Standing::Due
         } else if waited >= patience / PATIENCE_DIVISOR {
             Standing::Repeated
@@ -361,7 +355,8 @@ mod tests {
         assert_eq!(served(polls), [false; 3]);
 
         // One of them may have lost time at another member. That keeps no client either.
-        let polls = [5000, 5000, 4500, 5000].map(|timeout| (1, 0, Some(timeout)));
+        let polls = [(0, 5000), (200, 5000), (400, 4500), (600, 5000)]
+            .map(|(at, timeout)| (1, at, Some(timeout)));
         assert_eq!(served(polls), [false, false, true, false]);
     }
 

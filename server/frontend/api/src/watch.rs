@@ -28,7 +28,7 @@ use crate::{
     KvBackend, Meter,
     backend::{WatchHandle, WatchPermit},
     caller::Caller,
-    eviction::resumes_watches,
+    eviction::resumes_streams,
     gate,
     interceptor::{Call, ClientInfo},
     methods, status,
@@ -63,7 +63,7 @@ impl<B: KvBackend> Watch for WatchService<B> {
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let (eviction, resumes) = (self.backend.eviction(), resumes_watches(request.metadata()));
+        let (eviction, resumes) = (self.backend.eviction(), resumes_streams(request.metadata()));
         let evicted = eviction.next_round(move |_| resumes);
         // A watch that a drain has ended may come back. It then outlasts a short time without a leader, like an old one.
         let mut requirements = gate::Requirements::from_metadata(request.metadata());

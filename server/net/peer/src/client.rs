@@ -98,6 +98,8 @@ pub struct Probe {
     pub now: String,
     /// The format of engine files that the member accepts as a snapshot; `None` for etcd and earlier versions of Cairn.
     pub engine_format: Option<u32>,
+    /// The report on its health, if it is a Cairn.
+    pub health: Option<String>,
 }
 
 /// Reads the engine format from the headers of a probe response or a snapshot request.
@@ -114,6 +116,10 @@ pub(crate) fn engine_format(headers: &http::HeaderMap) -> Option<u32> {
 #[derive(Clone)]
 pub struct Client {
     http: HttpClient<Connector, RequestBody>,
+}
+
+fn health_text(headers: &http::HeaderMap) -> Option<String> {
+    Some(headers.get(HEALTH_HEADER)?.to_str().ok()?.to_owned())
 }
 
 impl Client {
@@ -307,6 +313,7 @@ impl Client {
                     took: started_at.elapsed(),
                     now: now.to_owned(),
                     engine_format: engine_format(&headers),
+                    health: health_text(&headers),
                 });
             }
         }
@@ -321,9 +328,7 @@ impl Client {
         let (_, headers, _) = self
             .call(Method::GET, url, "/raft/probing", NO_BODY)
             .await?;
-        Ok(headers
-            .get(HEALTH_HEADER)
-            .and_then(|value| Some(value.to_str().ok()?.to_owned())))
+        Ok(health_text(&headers))
     }
 
     /// Asks the leader to promote a learner, on behalf of the client with this token. Returns all members.
