@@ -34,6 +34,8 @@ const THROTTLE_PERIOD: Duration = Duration::from_millis(500);
 /// The addresses of members. Hosts from [`FIRST_CLIENT_HOST`] on are clients.
 const MEMBER_ADDRESSES: &str = "192.0.2.0/28";
 const FIRST_CLIENT_HOST: usize = 100;
+/// Cairn exits within this time after its data is deleted.
+const EXIT_WITHOUT_DATA: Duration = Duration::from_secs(1);
 const VOLUME_BYTES: u64 = 640 << 20;
 
 /// What is wrong with a member. Except for a delay, network faults affect only the traffic between members.
@@ -162,6 +164,7 @@ enum Effect {
     Firewall(String),
     Delay,
     Filler,
+    Exit(JoinHandle<()>),
 }
 
 /// A cluster in a network namespace of its own, led by its first member.
@@ -283,11 +286,15 @@ impl Bed {
                 Effect::Filler
             }
             Fault::DeletedData => {
-                // etcd exits too, but only at its next purge of files, within 30 s. Its service until then is no standard.
-                if self.servers[member].kind() == Kind::Etcd {
-                    self.servers[member].kill();
+                fs::remove_dir_all(self.data_dir(member)).unwrap();
+                if self.servers[member].kind() != Kind::Etcd {
+                    return;
                 }
-                return fs::remove_dir_all(self.data_dir(member)).unwrap();
+                // etcd exits too, but only at its next purge of files, within 30 s. Its service until then is no standard.
+                Effect::Exit(thread::spawn(move || {
+                    thread::sleep(EXIT_WITHOUT_DATA);
+                    kill(Pid::from_raw(pid as i32), Signal::SIGKILL).unwrap();
+                }))
             }
             Fault::LostPackets(percent) => {
                 both_ways(&format!("numgen random mod 100 <= {} drop", percent - 1))
@@ -328,6 +335,7 @@ impl Bed {
                     throttle.join().unwrap();
                 }
                 Effect::Firewall(chain) => run(&format!("nft flush chain ip faults {chain}")),
+                Effect::Exit(killer) => killer.join().unwrap(),
                 Effect::Delay => self.delay(member, 0),
                 Effect::Filler => self.volumes[member].as_ref().unwrap().clear(),
             }
