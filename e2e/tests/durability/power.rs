@@ -510,12 +510,13 @@ struct RunPlan {
 /// A moment that is never reached.
 const NEVER: CutTrigger = CutTrigger::AfterCalls(u64::MAX);
 
-/// The run of the control test, which must lose writes because fsync is off. It avoids defragmenting, which would
-/// sync the engine ahead of the log. The member would then refuse to start, and no client would see the loss.
+/// The run of the control test, which must lose writes because fsync is off. A flush would sync the engine ahead
+/// of the log. The member would then refuse to start, and no client would see the loss. So the run does not
+/// defragment, and its values are too small for a fast machine to write the 4 MiB that cause a flush.
 const CONTROL_RUN: RunPlan = RunPlan {
     cut_trigger: NEVER,
     max_duration: Duration::from_millis(300),
-    max_value_bytes: SMALL_VALUE_BYTES,
+    max_value_bytes: 100,
     defragment: false,
 };
 
