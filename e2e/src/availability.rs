@@ -291,8 +291,9 @@ impl Bed {
                     return;
                 }
                 // etcd exits too, but only at its next purge of files, within 30 s. Its service until then is no standard.
+                // The moment is as arbitrary as Cairn's: a fixed one would always fall on one side of a readiness probe.
                 Effect::Exit(thread::spawn(move || {
-                    thread::sleep(EXIT_WITHOUT_DATA);
+                    thread::sleep(EXIT_WITHOUT_DATA.mul_f64(rand::random()));
                     kill(Pid::from_raw(pid as i32), Signal::SIGKILL).unwrap();
                 }))
             }
