@@ -18,6 +18,9 @@ pub mod text;
 /// The gRPC metadata key with which a client requires a leader. If its value is `true`, a member without a leader refuses
 /// the call instead of letting it wait.
 pub const HAS_LEADER: &str = "hasleader";
+/// The metadata key of a caller that has another member to try. A member that drains its clients then refuses the call
+/// without executing it, and returns the key.
+pub const REDIRECT: &str = "cairn-redirect";
 /// The metadata key in which a proxy, such as `cairn mcp`, names its own caller. Cairn audits the name without trusting
 /// it, and etcd ignores it.
 pub const ON_BEHALF_OF: &str = "cairn-on-behalf-of-bin";

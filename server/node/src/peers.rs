@@ -198,8 +198,8 @@ pub(crate) async fn forward_promotion_to_leader(
     Ok(members.iter().map(Member::to_proto).collect())
 }
 
-/// Transfers leadership to the best voter, or among equal ones to that with the oldest connection. The others then need no election timeout to
-/// notice that this member has stopped.
+/// Transfers leadership to the best voter, or among equal ones to that with the oldest connection. The others then
+/// need no election timeout to notice that this member has stopped.
 pub(crate) async fn transfer_leadership(shared: &Shared) {
     if !shared.is_leader() {
         return;

@@ -336,11 +336,7 @@ impl Raft {
         shared.revocations.forget_until(status.applied);
         self.pending.proposals.extend(self.pending.unsent.drain(..));
         // An etcd accepts a proposal of any term, so it could apply a failed request after a later one.
-        let return_ticks = if health::do_all_check_terms(shared) {
-            self.driver.return_ticks()
-        } else {
-            usize::MAX
-        };
+        let return_ticks = health::do_all_check_terms(shared).then(|| self.driver.return_ticks());
         let lost = self
             .pending
             .taken

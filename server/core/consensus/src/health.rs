@@ -2,7 +2,8 @@
 //!
 //! A member first finds a symptom in its own measurements (`health/vitals.rs`). Only then does it ask its peers for their
 //! [`Report`]. It drains its clients if a majority without it is much better off. So no member leaves a cluster in which
-//! all are slow. A slow member keeps replicating and voting.
+//! all are slow. One that cannot serve at all also drains if its peers are silent. A slow member keeps replicating and
+//! voting.
 //!
 //! A leader hands over only if it hangs. A slow one commits through its followers, and each new leader restarts the time
 //! of all leases.

@@ -40,8 +40,6 @@ const MAX_REFUSALS: usize = 1 << 16;
 const HANDSHAKE_DELAY: Duration = Duration::from_millis(400);
 /// The only error after which etcd's Go client repeats a write.
 const GO_RETRY_MESSAGE: &str = "there is no connection available";
-/// `cairn grpc-proxy` and Cairn's commands send this header while they have another member to try. It comes back with a refusal.
-const REDIRECT_HEADER: &str = "cairn-redirect";
 const GO_TOKEN_KEY: &str = "token";
 const USER_AGENT: &str = "user-agent";
 /// The calls that any member can answer. Others are meant for this one.
@@ -127,7 +125,7 @@ pub(crate) fn resumes_streams(metadata: &MetadataMap) -> bool {
         .get(USER_AGENT)
         .and_then(|agent| agent.to_str().ok());
     (metadata.contains_key(API_VERSION_KEY) && !metadata.contains_key(GO_TOKEN_KEY))
-        || metadata.contains_key(REDIRECT_HEADER)
+        || metadata.contains_key(proto::REDIRECT)
         || agent.is_some_and(|agent| agent.starts_with("cairn") || agent.contains("grpc-java"))
 }
 
@@ -250,11 +248,14 @@ impl Visit {
             return None;
         }
 
-        let mut headers = Box::new(HeaderMap::new());
-        if header(REDIRECT_HEADER).is_some() {
-            let status = crate::status::from_error(state::Error::MemberUnhealthy);
-            headers.insert(REDIRECT_HEADER, HeaderValue::from_static("true"));
-            return status.add_header(&mut headers).ok().map(|()| headers);
+        let headers_of = |status: Status| {
+            let mut headers = Box::new(HeaderMap::new());
+            status.add_header(&mut headers).ok().map(|()| headers)
+        };
+        if header(proto::REDIRECT).is_some() {
+            let mut headers = headers_of(crate::status::from_error(state::Error::MemberUnhealthy))?;
+            headers.insert(proto::REDIRECT, HeaderValue::from_static("true"));
+            return Some(headers);
         }
 
         let path = head.path();
@@ -277,8 +278,7 @@ impl Visit {
         if !is_repeatable || !self.refuses(attempt()) {
             return None;
         }
-        let status = Status::unavailable(GO_RETRY_MESSAGE);
-        status.add_header(&mut headers).ok().map(|()| headers)
+        headers_of(Status::unavailable(GO_RETRY_MESSAGE))
     }
 
     fn refuses(&self, attempt: Attempt) -> bool {

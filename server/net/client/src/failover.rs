@@ -18,9 +18,6 @@ use crate::{Login, Member, Members, Token, describe_status, with_token};
 /// The delay after all members have failed once.
 const ROUND_BACKOFF: Duration = Duration::from_millis(200);
 
-/// With this header, a member that drains its clients refuses a call. The refusal has it too.
-const REDIRECT_HEADER: &str = "cairn-redirect";
-
 /// The members of a Cairn or etcd cluster, which are tried in turn.
 pub struct Failover {
     members: Vec<Member>,
@@ -79,7 +76,7 @@ impl Failover {
             fetch_token(
                 login,
                 channel,
-                request.metadata().contains_key(REDIRECT_HEADER),
+                request.metadata().contains_key(proto::REDIRECT),
             )
         })
         .await
@@ -118,7 +115,7 @@ impl Failover {
                     }
                     // An unhealthy member is better than none.
                     Ok(Err(status))
-                        if may_redirect && status.metadata().contains_key(REDIRECT_HEADER) =>
+                        if may_redirect && status.metadata().contains_key(proto::REDIRECT) =>
                     {
                         attempts.push_back((member, false));
                         self.prefer_next_member(member);
@@ -186,7 +183,7 @@ fn require_service<Q>(mut request: Request<Q>, may_redirect: bool) -> Request<Q>
     let metadata = request.metadata_mut();
     metadata.insert(proto::HAS_LEADER, MetadataValue::from_static("true"));
     if may_redirect {
-        metadata.insert(REDIRECT_HEADER, MetadataValue::from_static("true"));
+        metadata.insert(proto::REDIRECT, MetadataValue::from_static("true"));
     }
     request
 }

@@ -69,15 +69,16 @@ impl Taken {
     }
 
     /// Returns the IDs of the requests of earlier terms that have had their time to come back. No Cairn leader accepts
-    /// them any more. But a snapshot may have hidden their entries, so they must not be sent again.
-    pub fn tick(&mut self, applied_term: u64, return_ticks: usize) -> Vec<u64> {
+    /// them any more. But a snapshot may have hidden their entries, so they must not be sent again. Without
+    /// `return_ticks` all of them go on waiting.
+    pub fn tick(&mut self, applied_term: u64, return_ticks: Option<usize>) -> Vec<u64> {
         self.records
             .retain(|record| record.handle.strong_count() > 0);
         if std::mem::replace(&mut self.term, applied_term) != applied_term {
             self.ticks_in_term = 0;
         }
         self.ticks_in_term += 1;
-        if self.ticks_in_term <= return_ticks {
+        if return_ticks.is_none_or(|ticks| self.ticks_in_term <= ticks) {
             return Vec::new();
         }
         let lost = self

@@ -56,8 +56,6 @@ const NO_MEMBERS: &str = "there are no members to ask";
 const PROXY_IDS_HEADER: &str = "cairn-proxies";
 /// The response header that reports a loop.
 const LOOP_HEADER: &str = "cairn-proxy-loop";
-/// With this header, an unhealthy Cairn member refuses a call without executing it, and returns the header.
-const REDIRECT_HEADER: &str = "cairn-redirect";
 const REDIRECTED: &str = "the member is unhealthy";
 const LOOP_ERROR: &str =
     "the endpoints of this proxy lead back to it: give those of members in --endpoints";
@@ -322,10 +320,10 @@ impl Members {
         if may_redirect {
             request
                 .headers_mut()
-                .insert(REDIRECT_HEADER, HeaderValue::from_static("true"));
+                .insert(proto::REDIRECT, HeaderValue::from_static("true"));
         }
         let sent = match self.0.client.request(request).await {
-            Ok(response) if response.headers().contains_key(REDIRECT_HEADER) => Err(CallFailure {
+            Ok(response) if response.headers().contains_key(proto::REDIRECT) => Err(CallFailure {
                 status: Status::unavailable(REDIRECTED),
                 is_undelivered: true,
             }),
