@@ -5,6 +5,7 @@ use std::{
     time::Duration,
 };
 
+use api::Backend as _;
 use prost::Message as _;
 use proto::{
     etcdserverpb::{
@@ -116,7 +117,11 @@ fn current_raft_term(shared: &Shared) -> u64 {
 async fn revoke_expired(shared: Arc<Shared>, term: u64, mut expired: Vec<i64>) {
     let backend = NodeBackend::new(Arc::clone(&shared));
     let confirm_leadership = async {
-        backend.check_still_leader().await?;
+        match backend.check_still_leader().await {
+            // Unlike a renewal, an expiry has no other leader to try, so it waits for a distant quorum.
+            Err(Error::NotPrimary) => backend.wait_linearizable().await?,
+            result => result?,
+        }
         // Catch up before checking the leases again below. A client may have revoked one meanwhile, and granted
         // another with the same ID.
         backend.wait_until_committed_is_applied().await
