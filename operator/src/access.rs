@@ -11,6 +11,8 @@ pub mod observe;
 pub mod session;
 pub mod workers;
 
+use planner::message::Reason;
+use planner::observed::access::Change;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crds::{
@@ -36,7 +38,6 @@ use planner::{
         },
         restored::{repeated_deletions, status_before_changes, status_when_applied},
         settings::{ObservedSettings, SettingsPlan, Step, plan_settings},
-        store::Change,
     },
     desired::{Desired, certificates::secret_data, parse_object},
     event::EventType,
@@ -68,7 +69,7 @@ use self::{
 };
 
 /// The condition reasons that mean only that etcd is not queried at the moment, because it is down or paused.
-const ETCD_NOT_QUERIED_REASONS: [&str; 2] = ["ClusterUnavailable", "ClusterPaused"];
+const ETCD_NOT_QUERIED_REASONS: [Reason; 2] = [Reason::ClusterUnavailable, Reason::ClusterPaused];
 
 /// One reconciliation pass over the EtcdUsers, EtcdRoles, `spec.auth` and `spec.clientLimits` of a cluster.
 struct Pass<'a, E, S> {
@@ -168,7 +169,7 @@ fn ready_condition<K: Managed>(object: &K) -> Option<&Condition> {
 /// The state of the condition after a failed change: `(is_ready, reason)`.
 fn failed_condition(error: &Error) -> (bool, ConditionReason) {
     let message = format!("{error}. This is retried");
-    (false, ConditionReason::new("ChangeFailed", message))
+    (false, ConditionReason::new(Reason::ChangeFailed, message))
 }
 
 impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
@@ -341,8 +342,10 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
         *stored = written;
 
         // Publish a warning event if `Ready` is not true, and its reason is both new and unexpected.
-        let is_expected =
-            |reason: &str| reason == "Applying" || ETCD_NOT_QUERIED_REASONS.contains(&reason);
+        let is_expected = |reason: &String| {
+            *reason == Reason::Applying
+                || ETCD_NOT_QUERIED_REASONS.iter().any(|known| reason == known)
+        };
         if let Some(ready) = ready_condition(stored)
             && ready.status != "True"
             && previous_reason.as_ref() != Some(&ready.reason)

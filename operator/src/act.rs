@@ -17,7 +17,7 @@ use std::fmt::Debug;
 use crds::{EtcdCluster, EtcdClusterStatus};
 use kube::Client;
 use mtls::issue::IssueFn;
-use planner::{desired::Desired, observed::Observed, plan::Step};
+use planner::{desired::Desired, observed::Observed, step::Step};
 
 use crate::{Error, etcd::Etcd, lease::LeaseDeadline};
 

@@ -26,7 +26,11 @@ pub mod slow;
 pub mod telemetry;
 
 use mtls::issue::IssueError;
-use planner::{desired::SpecError, message::normalize_message, names::CRD};
+use planner::{
+    desired::SpecError,
+    message::{Reason, normalize_message},
+    names::CRD,
+};
 
 /// An error of a reconciliation pass.
 #[derive(Debug, thiserror::Error)]
@@ -116,16 +120,18 @@ impl Error {
         }
     }
 
-    /// Returns [`Self::reason`] if retrying cannot succeed until a user acts: the request is invalid or forbidden, or
-    /// the object does not belong to this cluster.
-    pub fn refusal_reason(&self) -> Option<&'static str> {
-        let is_refused = match self {
+    /// The reason for a condition, if retrying cannot succeed until a user acts: the request is invalid or forbidden,
+    /// or the object does not belong to this cluster.
+    pub fn refusal_reason(&self) -> Option<Reason> {
+        match self {
             // Bad Request, Forbidden or Unprocessable Entity.
-            Self::Api { .. } => matches!(self.status_code(), Some(400 | 403 | 422)),
-            Self::Spec(_) | Self::NameConflict { .. } => true,
-            _ => false,
-        };
-        is_refused.then(|| self.reason())
+            Self::Api { .. } if matches!(self.status_code(), Some(400 | 403 | 422)) => {
+                Some(Reason::RequestRefused)
+            }
+            Self::Spec(_) => Some(Reason::InvalidSpec),
+            Self::NameConflict { .. } => Some(Reason::NameConflict),
+            _ => None,
+        }
     }
 
     /// The reason in one word, for metrics and conditions.

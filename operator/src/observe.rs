@@ -29,10 +29,10 @@ use kube::{Api, Client, ResourceExt, api::ListParams};
 use mtls::connect::ConnectionSettings;
 use planner::{
     Settings,
-    access::store::Password,
     desired::{Desired, TemplateId},
     metadata::annotation,
     names::{self, Names},
+    observed::access::Password,
     observed::{Failure, Observed, backups::Backups, certificates::text, member::Volume},
     pki::Pki,
     schedule::Maintenance,

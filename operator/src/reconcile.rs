@@ -26,7 +26,9 @@ use planner::{
     event::EventType,
     names::Names,
     observed::Observed,
-    plan::{Plan, Step, is_cutting_over, plan},
+    plan::{Plan, plan},
+    sites::migration::is_cutting_over,
+    step::Step,
     time::backoff,
 };
 use spans::{WorkTracer, attribute, start_child};

@@ -11,7 +11,7 @@ use kube::{
     core::DeserializeGuard,
     runtime::{WatchStreamExt, reflector::ObjectRef, watcher},
 };
-use planner::backup::{NO_BACKUP_MESSAGE, Request};
+use planner::observed::requests::{NO_BACKUP_MESSAGE, Request};
 use tracing::warn;
 
 use crate::{Error, act::api::write_request_status, lease::LeaseDeadline, observe::read};

@@ -198,3 +198,72 @@ fn engine_would_not_pass_as_core() {
     ]);
     assert!(tree.lines().any(|line| line.starts_with("librocksdb-sys ")));
 }
+
+/// The modules of the planner that decide, from the bottom up. One may use only those of earlier rows, so no subject uses
+/// another. All other modules lie below them.
+const PLANNER_LAYERS: [&str; 6] = [
+    "facts",
+    "step",
+    "safety",
+    "access backups certificates maintenance members ownership recovery rollout sites volumes",
+    "status",
+    "plan",
+];
+
+/// The top modules that a source file names after `crate::`, also in a list in braces.
+fn top_modules(source: &str) -> Vec<&str> {
+    let is_word = |character: char| character.is_alphanumeric() || character == '_';
+    let mut starts = Vec::new();
+    for path in source.split("crate::").skip(1) {
+        starts.push(path);
+        let mut depth = 0;
+        for (position, character) in path.char_indices() {
+            depth += i32::from(character == '{') - i32::from(character == '}');
+            match (depth, character) {
+                (0, _) => break,
+                (1, '{' | ',') => starts.push(path[position + 1..].trim_start()),
+                _ => {}
+            }
+        }
+    }
+    starts
+        .into_iter()
+        .filter_map(|start| start.split(|character| !is_word(character)).next())
+        .collect()
+}
+
+#[test]
+fn no_subject_of_the_planner_uses_another() {
+    let imports = top_modules("use crate::{a::{b, c}, d};\nfn f() { crate::e::g(h, i) }");
+    assert_eq!(imports, ["", "a", "d", "e"]);
+
+    let layer = |module: &str| {
+        PLANNER_LAYERS
+            .iter()
+            .position(|row| row.split(' ').any(|name| name == module))
+    };
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../operator/planner/src");
+    let mut paths = vec![root.clone()];
+    while let Some(path) = paths.pop() {
+        if path.is_dir() {
+            paths.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+            continue;
+        }
+        let name = path.strip_prefix(&root).unwrap().to_str().unwrap();
+        let own = name.split(['/', '.']).next().unwrap();
+        let source = std::fs::read_to_string(&path).unwrap();
+        let source = source.split("#[cfg(test)]").next().unwrap();
+        let way_to_root = "super::".repeat(name.split('/').count());
+        assert!(
+            !source.contains(&way_to_root),
+            "{name} must write crate:: for {way_to_root}"
+        );
+        for used in top_modules(source) {
+            let is_allowed = used == own || layer(used).is_none() || layer(used) < layer(own);
+            assert!(
+                is_allowed,
+                "{name} uses {used}: move what both need to facts or step"
+            );
+        }
+    }
+}

@@ -20,9 +20,9 @@ use hyper_util::rt::TokioIo;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use planner::{
-    access::store::Password,
     names::{CLIENT_PORT, METRICS_PORT, PEER_PORT, Side},
     observed::Observed,
+    observed::access::Password,
     pki::{Certificate, Issuer, Pair, Pki, Port, PresentedCertificates},
 };
 use rustls_pki_types::ServerName;

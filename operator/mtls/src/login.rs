@@ -11,7 +11,7 @@ use futures::{FutureExt, future::BoxFuture};
 use http::{HeaderValue, Request, Response};
 use http_body_util::{BodyExt, Full};
 use parking_lot::Mutex;
-use planner::access::store::Password;
+use planner::observed::access::Password;
 use proto::{
     errors::{USER_EMPTY, needs_login},
     etcdserverpb::{AuthenticateRequest, auth_client::AuthClient},

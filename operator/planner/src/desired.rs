@@ -1,21 +1,23 @@
 //! Builds the desired objects from a cluster's spec. These functions are pure.
 
 pub mod access;
-mod backup;
+pub(crate) mod builder;
 pub mod certificates;
+pub(crate) mod compare;
 pub mod migration;
-mod network;
-mod placement;
-mod site;
-mod wal;
+pub(crate) mod network;
+pub(crate) mod placement;
+pub(crate) mod pods;
+pub(crate) mod site;
+pub(crate) mod template;
+pub(crate) mod wal;
 
 use std::collections::BTreeMap;
 
 use contract::{RECORD_FILE, Record};
 use crds::{
     EtcdClusterSpec, EtcdClusterStatus,
-    cluster::{ClientService, Image, LogLevel, PodSettings, PullPolicy, RetainPolicy},
-    quantity,
+    cluster::{ClientService, Image, PodSettings, RetainPolicy},
 };
 use k8s_openapi::{
     api::{
@@ -27,45 +29,37 @@ use k8s_openapi::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 
 use crate::{
     Settings,
-    common::Common,
+    desired::compare::annotate_desired_hash,
     names::{
-        CLASS_ANNOTATION, CLIENT_PORT, DESIRED_HASH_ANNOTATION, IDENTITY_ANNOTATION, MEMBER,
-        METRICS_PORT, Names, PEER_PORT, RESTART, SERVING_LABEL, SIZE_ANNOTATION, SPEC_HASH,
-        TEMPLATE_HASH, TLS_MODE_ANNOTATION, TlsMode, VERSION, VOLUME_UID, WAL_VOLUME,
+        CLASS_ANNOTATION, CLIENT_PORT, IDENTITY_ANNOTATION, MEMBER, METRICS_PORT, Names, PEER_PORT,
+        SERVING_LABEL, SIZE_ANNOTATION, VOLUME_UID, WAL_VOLUME,
     },
 };
 
-/// The user and group that the server runs as.
-const SERVER_UID: i64 = 65532;
+pub use self::{
+    compare::{has_desired_fields, hash},
+    template::TemplateId,
+};
+
 /// Mount path of the PVC. The data directory is a subdirectory, because the root may contain `lost+found`.
 pub const DATA_MOUNT_PATH: &str = "/var/lib/cairn";
+
 /// Maximum number of learners in a cluster. All members need the same value, or they would decide the same request
 /// differently.
 pub const MAX_LEARNERS: usize = 2;
-/// File mode of mounted Secrets. They are readable by the group, because root owns them and the pod is not root.
-const SECRET_MODE: i32 = 0o440;
-/// Size limit of the volume with the marker files of used bootstrap records.
-const MARKER_VOLUME_SIZE: &str = "4Mi";
-/// Flags for corruption checks. Members compare hashes after each compaction. A cluster might never compact, so they
-/// also compare periodically, but only every few hours, because that reads all keys. The initial check stays off: a
-/// healthy member would refuse to start beside a corrupt one, and both would be down.
-const CORRUPTION_CHECK_FLAGS: [(&str, &str); 2] = [
-    ("feature-gates", "CompactHashCheck=true"),
-    ("corrupt-check-time", "4h"),
-];
+
 /// Without checkpoints, each election gives all leases their whole TTL again, so long ones may never expire.
-const GATES_WITH_CHECKPOINTS: &str = "CompactHashCheck=true,LeaseCheckpoint=true";
+pub(crate) const GATES_WITH_CHECKPOINTS: &str = "CompactHashCheck=true,LeaseCheckpoint=true";
+
 /// The server's flag for the maximum database size, in bytes.
 pub(crate) const QUOTA_FLAG: &str = "--quota-backend-bytes";
+
 /// Default resource requests for the members of a new cluster. A kubelet evicts pods without requests first. A member
 /// that serves 5,000 nodes uses 200 MiB (`e2e/bench/results`).
 const DEFAULT_REQUESTS: [(&str, &str); 2] = [("cpu", "100m"), ("memory", "256Mi")];
-/// Failures of the startup probe, two seconds apart, after which the kubelet restarts a member.
-const STARTUP_FAILURES: u32 = 300;
 
 /// No valid object can be built from the spec.
 #[derive(Debug, thiserror::Error)]
@@ -132,66 +126,6 @@ pub fn has_lease_checkpoints(status: &EtcdClusterStatus, stateful_sets: &[&State
     stateful_sets.is_empty() || flags.any(|flag| flag.ends_with(GATES_WITH_CHECKPOINTS))
 }
 
-/// Identifies the template of a pod. It is stored in annotations of the pod and of its StatefulSet's template.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct TemplateId {
-    /// Hash of the user's pod settings.
-    pub spec_hash: String,
-    /// Hash of the whole template. Another operator version may build a different pod from the same spec.
-    pub full_hash: String,
-    /// Version of the server.
-    pub version: String,
-    /// The value of the restart annotation.
-    pub restart: Option<String>,
-    /// The TLS mode of the pod's ports; `None` for a pod from an older operator.
-    pub tls_mode: Option<TlsMode>,
-}
-
-impl TemplateId {
-    /// Reads it from annotations.
-    pub fn read(annotations: Option<&BTreeMap<String, String>>) -> Self {
-        let annotation = |key: &str| annotations.and_then(|all| all.get(key)).cloned();
-        Self {
-            spec_hash: annotation(SPEC_HASH).unwrap_or_default(),
-            full_hash: annotation(TEMPLATE_HASH).unwrap_or_default(),
-            version: annotation(VERSION).unwrap_or_default(),
-            restart: annotation(RESTART),
-            tls_mode: annotations.and_then(TlsMode::read),
-        }
-    }
-
-    /// The TLS mode of its ports. A pod from an older operator does not record one, and has that of the cluster.
-    pub fn effective_tls_mode(&self, names: &Names) -> TlsMode {
-        let cluster_mode = if names.uses_tls {
-            TlsMode::Tls
-        } else {
-            TlsMode::Plain
-        };
-        self.tls_mode.unwrap_or(cluster_mode)
-    }
-
-    /// Whether the template comes from the first operator version, which did not annotate pods.
-    pub(crate) fn is_from_first_operator(&self) -> bool {
-        self.full_hash.is_empty()
-    }
-
-    fn annotations(self) -> impl Iterator<Item = (String, String)> {
-        let annotated = [
-            (SPEC_HASH, Some(self.spec_hash)),
-            (TEMPLATE_HASH, Some(self.full_hash)),
-            (VERSION, Some(self.version)),
-            (RESTART, self.restart),
-            (
-                TLS_MODE_ANNOTATION,
-                self.tls_mode.map(|tls_mode| tls_mode.name().to_owned()),
-            ),
-        ];
-        annotated
-            .into_iter()
-            .filter_map(|(key, value)| Some((key.to_owned(), value?)))
-    }
-}
-
 /// Converts JSON to a typed object. `object` names it in the error.
 pub fn parse_object<K: DeserializeOwned>(
     object: &'static str,
@@ -200,46 +134,8 @@ pub fn parse_object<K: DeserializeOwned>(
     serde_json::from_value(json).map_err(|source| SpecError { object, source })
 }
 
-/// Hashes JSON independently of the key order of the JSON library. Nulls count as absent, so a field that is added to a
-/// type later changes no hash while it is unset.
-pub fn hash(value: &Value) -> String {
-    let mut text = String::new();
-    write_canonical(value, &mut text);
-    // The first 8 bytes are enough to detect a change.
-    hex::encode(&Sha256::digest(text.as_bytes())[..8])
-}
-
-/// Appends a form of `value` with sorted keys and without null fields. It is only hashed, and need not be valid JSON.
-fn write_canonical(value: &Value, text: &mut String) {
-    match value {
-        Value::Object(fields) => {
-            let sorted: BTreeMap<_, _> = fields
-                .iter()
-                .filter(|(_, field)| !field.is_null())
-                .collect();
-            text.push('{');
-            for (key, field) in sorted {
-                text.push_str(&json!(key).to_string());
-                text.push(':');
-                write_canonical(field, text);
-                text.push(',');
-            }
-            text.push('}');
-        }
-        Value::Array(items) => {
-            text.push('[');
-            for item in items {
-                write_canonical(item, text);
-                text.push(',');
-            }
-            text.push(']');
-        }
-        scalar => text.push_str(&scalar.to_string()),
-    }
-}
-
 /// Converts an object to JSON.
-fn to_json<T: Serialize>(object: &T) -> Value {
+pub(crate) fn to_json<T: Serialize>(object: &T) -> Value {
     serde_json::to_value(object).unwrap_or_default()
 }
 
@@ -459,335 +355,10 @@ impl Desired<'_> {
             }),
         )
     }
-
-    /// The labels that the spec gives to all pods.
-    fn configured_pod_labels(&self) -> BTreeMap<String, String> {
-        let mut labels = Common::of(self.spec, self.names).labels;
-        labels.extend(self.spec.pod.labels.clone());
-        labels
-    }
-
-    /// The annotations that the spec gives to all pods.
-    fn configured_pod_annotations(&self) -> BTreeMap<String, String> {
-        let mut annotations = Common::of(self.spec, self.names).annotations;
-        annotations.extend(self.spec.pod.annotations.clone());
-        annotations
-    }
-
-    fn pod_labels(&self, number: i64) -> BTreeMap<String, String> {
-        let mut labels = self.configured_pod_labels();
-        // Only the operator decides which pods the client Service selects.
-        labels.remove(SERVING_LABEL);
-        labels.extend(self.site_parts().labels);
-        labels.extend(self.names.member_labels(number));
-        labels
-    }
-
-    /// The pod spec fields that all pods of the cluster share, extended by `fields`.
-    fn pod_with(&self, fields: Value) -> Value {
-        let pod = &self.spec.pod;
-        let mut spec = json!({
-            "automountServiceAccountToken": false,
-            "enableServiceLinks": false,
-            "securityContext": {
-                "runAsNonRoot": true,
-                "runAsUser": SERVER_UID,
-                "runAsGroup": SERVER_UID,
-                "fsGroup": SERVER_UID,
-                "fsGroupChangePolicy": "OnRootMismatch",
-                "seccompProfile": { "type": "RuntimeDefault" },
-            },
-        });
-
-        let mut set_field = |key: &str, field: Value| {
-            spec[key] = field;
-        };
-        if let Some(context) = &pod.security_context {
-            set_field("securityContext", to_json(context));
-        }
-        if let Some(node_affinity) = pod
-            .affinity
-            .as_ref()
-            .and_then(|affinity| affinity.node_affinity.as_ref())
-        {
-            set_field("affinity", json!({ "nodeAffinity": node_affinity }));
-        }
-        if !pod.node_selector.is_empty() {
-            set_field("nodeSelector", to_json(&pod.node_selector));
-        }
-        if !pod.tolerations.is_empty() {
-            set_field("tolerations", to_json(&pod.tolerations));
-        }
-        if let Some(class) = &pod.priority_class_name {
-            set_field("priorityClassName", json!(class));
-        }
-        if let Some(account) = &pod.service_account_name {
-            set_field("serviceAccountName", json!(account));
-        }
-        let image = self.spec.image.clone().unwrap_or_default();
-        if !image.pull_secrets.is_empty() {
-            set_field("imagePullSecrets", to_json(&image.pull_secrets));
-        }
-
-        merge_fields(spec, fields)
-    }
-
-    /// The pod spec of the member with this number.
-    fn pod(&self, number: i64) -> Value {
-        let member = self.names.member(number);
-        let site = self.site_parts();
-        let mut spec = self.pod_with(json!({
-            "terminationGracePeriodSeconds": self.spec.pod.termination_grace_period_seconds,
-            "topologySpreadConstraints": self.topology_spread(),
-            "containers": [self.container(number)],
-            "volumes": [
-                { "name": "data", "persistentVolumeClaim": { "claimName": member } },
-                { "name": "record", "configMap": { "name": member, "optional": true } },
-                // The server notes here which bootstrap records it has used.
-                { "name": "marks", "emptyDir": { "sizeLimit": MARKER_VOLUME_SIZE } },
-            ],
-        }));
-        if let Some(affinity) = self.affinity() {
-            spec["affinity"] = to_json(&affinity);
-        }
-        if self.names.tls_mode().has_certificates()
-            && let Some(volumes) = spec["volumes"].as_array_mut()
-        {
-            volumes.push(self.certificates_volume(number));
-        }
-        if let Some(volumes) = spec["volumes"].as_array_mut() {
-            volumes.extend(self.access_volume());
-            volumes.extend(self.secret_volumes());
-            volumes.extend(site.volumes);
-            volumes.extend(self.spec.pod.volumes.iter().map(|volume| {
-                merge_fields(
-                    to_json(volume),
-                    json!({ "name": format!("extra-{}", volume.name) }),
-                )
-            }));
-        }
-        if let Some(account) = site.spec.get("serviceAccountName") {
-            spec["serviceAccountName"] = account.clone();
-        }
-        spec
-    }
-
-    /// The volumes with the user's Secrets. Each is mounted at the root, under its name.
-    fn secret_volumes(&self) -> impl Iterator<Item = Value> {
-        self.jwt_volume().into_iter().chain(self.source_volume())
-    }
-
-    /// The fields that all containers of the cluster share, extended by `fields`.
-    fn container_with(&self, fields: Value) -> Value {
-        let image = self.spec.image.clone().unwrap_or_default();
-        let pull_policy = match image.pull_policy {
-            PullPolicy::Always => "Always",
-            PullPolicy::IfNotPresent => "IfNotPresent",
-            PullPolicy::Never => "Never",
-        };
-        let mut container = json!({
-            "name": "cairn",
-            "image": self.image(),
-            "imagePullPolicy": pull_policy,
-            // If a server exits without a termination message, its last log lines show why.
-            "terminationMessagePolicy": "FallbackToLogsOnError",
-            "command": ["/usr/local/bin/cairn"],
-            "securityContext": {
-                "allowPrivilegeEscalation": false,
-                "readOnlyRootFilesystem": true,
-                "capabilities": { "drop": ["ALL"] },
-            },
-        });
-        if let Some(context) = &self.spec.pod.container_security_context {
-            container["securityContext"] = to_json(context);
-        }
-        merge_fields(container, fields)
-    }
-
-    /// The server's container in the pod of the member with this number.
-    fn container(&self, number: i64) -> Value {
-        let probe = |path: &str| json!({ "path": path, "port": "metrics" });
-        let mut container = self.container_with(json!({
-            "args": self.arguments(number),
-            "env": [
-                { "name": "CAIRN_BOOTSTRAP_RECORD", "value": format!("/record/{RECORD_FILE}") },
-                { "name": "CAIRN_BOOTSTRAP_MARKS", "value": "/marks" },
-                { "name": "CAIRN_POD_UID",
-                  "valueFrom": { "fieldRef": { "fieldPath": "metadata.uid" } } },
-                { "name": "CAIRN_CLUSTER_UID", "value": self.names.identity },
-            ],
-            "ports": [
-                { "name": "client", "containerPort": CLIENT_PORT },
-                { "name": "peer", "containerPort": PEER_PORT },
-                { "name": "metrics", "containerPort": METRICS_PORT },
-            ],
-            "startupProbe": {
-                "httpGet": probe("/livez"),
-                "periodSeconds": 2,
-                "timeoutSeconds": 5,
-                "failureThreshold": STARTUP_FAILURES,
-            },
-            "livenessProbe": {
-                "httpGet": probe("/livez"),
-                "periodSeconds": 10,
-                "timeoutSeconds": 5,
-                "failureThreshold": 6,
-            },
-            "readinessProbe": {
-                "httpGet": probe(self.readiness_path()),
-                "periodSeconds": 3,
-                "timeoutSeconds": 3,
-                "failureThreshold": 3,
-            },
-            "volumeMounts": [
-                { "name": "data", "mountPath": DATA_MOUNT_PATH },
-                // No subPath: the kubelet never refreshes a file that is mounted alone.
-                { "name": "record", "mountPath": "/record", "readOnly": true },
-                { "name": "marks", "mountPath": "/marks" },
-            ],
-        }));
-
-        match (&self.spec.pod.resources, self.requests) {
-            (Some(resources), _) => container["resources"] = to_json(resources),
-            (None, Some(requests)) => container["resources"] = json!({ "requests": requests }),
-            (None, None) => {}
-        }
-
-        if self.names.tls_mode().has_certificates()
-            && let Some(mounts) = container["volumeMounts"].as_array_mut()
-        {
-            mounts.push(self.certificates_mount());
-        }
-        let site = self.site_parts();
-        if let Some(env) = container["env"].as_array_mut() {
-            env.extend(site.env);
-            env.extend(self.spec.pod.env.iter().map(to_json));
-        }
-        if let Some(mounts) = container["volumeMounts"].as_array_mut() {
-            mounts.extend(site.mounts);
-            mounts.extend(self.spec.pod.volumes.iter().map(|volume| {
-                let name = &volume.name;
-                json!({ "name": format!("extra-{name}"), "mountPath": format!("/extra/{name}"), "readOnly": true })
-            }));
-            mounts.extend(self.access_mount());
-            mounts.extend(self.secret_volumes().map(|volume| {
-                let name = volume["name"].as_str().unwrap_or_default();
-                json!({ "name": name, "mountPath": format!("/{name}"), "readOnly": true })
-            }));
-        }
-        container
-    }
-
-    /// The server's image.
-    pub fn image(&self) -> String {
-        let image = self.spec.image.clone().unwrap_or_default();
-        let repository = image
-            .repository
-            .unwrap_or_else(|| self.settings.server_image.clone());
-        match image.digest {
-            Some(digest) => format!("{repository}@{digest}"),
-            None => format!("{repository}:{}", self.version),
-        }
-    }
-
-    /// The server's command line for the member with this number.
-    fn arguments(&self, number: i64) -> Vec<String> {
-        let names = self.names;
-        let tls_mode = names.tls_mode();
-        let listen_urls = |port: i32| {
-            tls_mode
-                .schemes()
-                .iter()
-                .map(|scheme| format!("{scheme}://0.0.0.0:{port}"))
-                .collect::<Vec<_>>()
-                .join(",")
-        };
-        let mut arguments = vec![
-            format!("--name={}", names.member(number)),
-            format!("--data-dir={DATA_MOUNT_PATH}/data"),
-            format!("--listen-client-urls={}", listen_urls(CLIENT_PORT)),
-            format!("--listen-peer-urls={}", listen_urls(PEER_PORT)),
-            format!("--listen-metrics-urls=http://0.0.0.0:{METRICS_PORT}"),
-            format!("--advertise-client-urls={}", names.client_url(number)),
-            format!("--initial-advertise-peer-urls={}", names.peer_url(number)),
-            format!("--max-learners={MAX_LEARNERS}"),
-        ];
-
-        if tls_mode.has_certificates() {
-            arguments.extend(self.certificates_flags());
-        }
-        arguments.extend(self.access_flags());
-        arguments.extend(self.follow_flags());
-        arguments.extend(self.site_parts().args);
-
-        let etcd = &self.spec.etcd;
-        let level = match etcd.log_level {
-            LogLevel::Debug => "debug",
-            LogLevel::Info => "info",
-            LogLevel::Warn => "warn",
-            LogLevel::Error => "error",
-        };
-        arguments.push(format!("--log-level={level}"));
-        let quota = etcd.quota_backend_bytes.as_ref().and_then(quantity::bytes);
-        arguments.extend(quota.map(|bytes| format!("{QUOTA_FLAG}={bytes}")));
-
-        let numeric_flags = [
-            (
-                "heartbeat-interval",
-                etcd.heartbeat_interval.map(|ms| ms.to_string()),
-            ),
-            (
-                "election-timeout",
-                etcd.election_timeout.map(|ms| ms.to_string()),
-            ),
-            (
-                "max-request-bytes",
-                etcd.max_request_bytes.map(|bytes| bytes.to_string()),
-            ),
-            (
-                "max-txn-ops",
-                etcd.max_txn_ops.map(|count| count.to_string()),
-            ),
-        ];
-        for (flag, setting) in numeric_flags {
-            arguments.extend(setting.map(|setting| format!("--{flag}={setting}")));
-        }
-
-        if let Some(compaction) = &etcd.auto_compaction {
-            let (mode, retention) = match compaction.revisions {
-                Some(revisions) => ("revision", revisions.to_string()),
-                None => ("periodic", compaction.retention.clone().unwrap_or_default()),
-            };
-            arguments.push(format!("--auto-compaction-mode={mode}"));
-            arguments.push(format!("--auto-compaction-retention={retention}"));
-        }
-
-        // A flag in `spec.etcd.extraArgs` replaces the default corruption check flag of the same name.
-        let extra_flags = etcd
-            .extra_args
-            .iter()
-            .map(|arg| (arg.name.as_str(), arg.value.as_str()));
-        let is_overridden = |flag: &str| etcd.extra_args.iter().any(|arg| arg.name == flag);
-        let has_checkpoints =
-            self.lease_checkpoints && !is_overridden("experimental-enable-lease-checkpoint");
-        let corruption_check_flags = CORRUPTION_CHECK_FLAGS
-            .into_iter()
-            .map(|(flag, value)| match flag {
-                "feature-gates" if has_checkpoints => (flag, GATES_WITH_CHECKPOINTS),
-                _ => (flag, value),
-            })
-            .filter(|(flag, _)| !is_overridden(flag));
-        arguments.extend(
-            corruption_check_flags
-                .chain(extra_flags)
-                .map(|(flag, value)| format!("--{flag}={value}")),
-        );
-        arguments
-    }
 }
 
 /// A PVC of a member. Its annotations record the size and StorageClass that the spec asked for.
-fn member_pvc(mut metadata: Value, size: &Quantity, class: Option<&str>) -> Value {
+pub(crate) fn member_pvc(mut metadata: Value, size: &Quantity, class: Option<&str>) -> Value {
     metadata["annotations"][SIZE_ANNOTATION] = to_json(size);
     if let Some(class) = class {
         metadata["annotations"][CLASS_ANNOTATION] = json!(class);
@@ -795,7 +366,7 @@ fn member_pvc(mut metadata: Value, size: &Quantity, class: Option<&str>) -> Valu
     json!({ "metadata": metadata, "spec": pvc_spec(&to_json(size), class) })
 }
 
-fn pvc_spec(size: &Value, class: Option<&str>) -> Value {
+pub(crate) fn pvc_spec(size: &Value, class: Option<&str>) -> Value {
     json!({
         "accessModes": ["ReadWriteOnce"],
         "resources": { "requests": { "storage": size } },
@@ -803,94 +374,16 @@ fn pvc_spec(size: &Value, class: Option<&str>) -> Value {
     })
 }
 
-/// Adds the top-level fields of `extra` to `object`, replacing those with the same key.
-fn merge_fields(mut object: Value, extra: Value) -> Value {
-    if let (Some(fields), Value::Object(extra)) = (object.as_object_mut(), extra) {
-        fields.extend(extra);
-    }
-    object
-}
-
 /// A Service port that targets the container port of the same name.
 fn port(name: &str, port: i32) -> Value {
     json!({ "name": name, "port": port, "targetPort": name })
 }
 
-/// Annotates an object with the hash of its desired state. Extra labels are no drift, so only a changed hash shows that
-/// the spec has dropped a label.
-fn annotate_desired_hash(object: &mut Value) {
-    let hash = hash(object);
-    let annotations = &mut object["metadata"]["annotations"];
-    match annotations.as_object_mut() {
-        Some(annotations) => {
-            annotations.insert(DESIRED_HASH_ANNOTATION.to_owned(), json!(hash));
-        }
-        None => *annotations = json!({ DESIRED_HASH_ANNOTATION: hash }),
-    }
-}
-
-/// Lists to which other field managers may add entries. The API server merges them by key, so our apply never removes
-/// those entries.
-const SHARED_LISTS: [&str; 2] = ["/metadata/ownerReferences", "/spec/ports"];
-
-/// Whether an object has all desired fields. Fields that the API server or others added are ignored.
-pub fn has_desired_fields<K: Serialize>(actual: &K, desired: &K) -> bool {
-    let actual = to_json(actual);
-    let mut desired = to_json(desired);
-    // A shared list only has to include the desired entries. It is taken out of `desired`, because `has_fields_of` would
-    // also require the same length and order.
-    let has_shared_entries = SHARED_LISTS.iter().all(|list| {
-        let desired_list = desired.pointer_mut(list).map(Value::take);
-        let has_entry = |desired_entry| {
-            let actual_entries = actual.pointer(list).and_then(Value::as_array);
-            actual_entries.is_some_and(|entries| {
-                entries
-                    .iter()
-                    .any(|entry| has_fields_of(entry, desired_entry))
-            })
-        };
-        let desired_entries = desired_list.as_ref().and_then(Value::as_array);
-        desired_entries.into_iter().flatten().all(has_entry)
-    });
-    has_shared_entries && has_fields_of(&actual, &desired)
-}
-
-/// Whether `actual` has everything in `desired`. Objects may have extra fields; arrays must match item by item.
-fn has_fields_of(actual: &Value, desired: &Value) -> bool {
-    match (actual, desired) {
-        (Value::Object(actual), Value::Object(desired)) => {
-            desired.iter().all(|(key, desired_field)| {
-                match actual.get(key) {
-                    Some(actual_field) if !desired_field.is_null() => {
-                        has_fields_of(actual_field, desired_field)
-                    }
-                    // The API server omits empty fields, so those may be absent. A desired null matches any value.
-                    _ => is_empty(desired_field),
-                }
-            })
-        }
-        (Value::Array(actual), Value::Array(desired)) => {
-            actual.len() == desired.len()
-                && actual.iter().zip(desired).all(|(a, b)| has_fields_of(a, b))
-        }
-        _ => actual == desired,
-    }
-}
-
-/// Whether the API server may omit this value.
-fn is_empty(desired: &Value) -> bool {
-    match desired {
-        Value::Null => true,
-        Value::Array(items) => items.is_empty(),
-        Value::Object(fields) => fields.values().all(is_empty),
-        _ => false,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crds::cluster::ExtraArg;
+    use crate::{desired::pods::SERVER_UID, names::SPEC_HASH};
+    use crds::cluster::{ExtraArg, LogLevel};
 
     fn settings() -> Settings {
         Settings {

@@ -1,5 +1,9 @@
 //! The reasons and messages of conditions.
 
+mod reason;
+
+pub use self::reason::Reason;
+
 /// Normalizes an external message for use inside one of ours: one line, no trailing full stop.
 pub fn normalize_message(text: &str) -> String {
     let words: Vec<&str> = text.split_whitespace().collect();
@@ -26,15 +30,15 @@ pub(crate) fn truncate_message(mut text: String) -> String {
 /// The reason and message of a condition: why the operator is stalled, or what is in progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConditionReason {
-    /// One word in CamelCase, listed in `docs/troubleshooting/conditions.md`.
-    pub reason: &'static str,
+    /// Its reason.
+    pub reason: Reason,
     /// What the user should do, or what the operator waits for.
     pub message: String,
 }
 
 impl ConditionReason {
     /// Pairs a reason with its message.
-    pub fn new(reason: &'static str, message: impl Into<String>) -> Self {
+    pub fn new(reason: Reason, message: impl Into<String>) -> Self {
         Self {
             reason,
             message: message.into(),

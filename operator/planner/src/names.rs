@@ -53,7 +53,7 @@ pub const RECORD: &str = "cairn.dev/record";
 /// one replacement, however long the annotation stays.
 pub const REPLACE: &str = "cairn.dev/replace";
 
-/// Annotation of an EtcdCluster: a request to recover from a lost quorum, as JSON. See `plan/recover.rs`.
+/// Annotation of an EtcdCluster: a request to recover from a lost quorum, as JSON. See `recovery/request.rs`.
 pub const RECOVER: &str = "cairn.dev/recover-quorum";
 
 /// Annotation of a PVC: the size in the spec when the PVC was created or last expanded. It keeps the operator from

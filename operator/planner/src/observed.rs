@@ -1,11 +1,16 @@
 //! The observed state of a cluster, and how it is parsed from Kubernetes objects.
 
+pub mod access;
 pub mod backups;
 pub mod certificates;
 pub mod member;
+pub mod migration;
 pub mod pod;
+pub mod requests;
 mod responses;
+mod site;
 
+use crate::message::Reason;
 use std::{
     borrow::Cow,
     collections::{BTreeMap, BTreeSet},
@@ -19,13 +24,13 @@ use proto::cairnpb::SiteStatus;
 
 use crate::{
     Settings,
-    access::store::Password,
     common::{Common, Kind, Relabel},
     desired::TemplateId,
     etcd::{Alarm, Hash, Member},
     metadata::{ObjectVersion, annotation, is_adopted_orphan, is_labelled},
-    migration::ObservedMigration,
     names::{self, Names},
+    observed::access::Password,
+    observed::migration::ObservedMigration,
     pki::Pki,
     schedule::Maintenance,
     versions,
@@ -141,7 +146,7 @@ pub struct DeferredStep {
     /// The error message.
     pub message: String,
     /// The reason in one word, if the step will keep failing until a user acts.
-    pub refused: Option<&'static str>,
+    pub refused: Option<Reason>,
 }
 
 /// An object that has the cluster's label but does not belong to it.

@@ -4,6 +4,7 @@
 //! A member never presents a certificate that another member does not trust yet. First all members trust a new CA, then
 //! it signs, and only then is the old CA removed. The operator verifies at each member that it has loaded new files.
 
+use crate::message::Reason;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
@@ -23,8 +24,6 @@ use crate::{
     metadata::ObjectVersion,
     names::{Names, Side},
 };
-
-pub mod step;
 
 /// Whether a new cluster uses TLS if its spec does not say.
 pub const TLS_BY_DEFAULT: bool = true;
@@ -573,7 +572,7 @@ pub struct ExternalCertificates {
     /// Members that the certificate is not valid for. The other members can use it.
     pub uncovered_members: BTreeSet<i64>,
     /// A problem that affects all members, as the reason and message of the condition TLSReady.
-    pub problem: Option<(&'static str, String)>,
+    pub problem: Option<(Reason, String)>,
 }
 
 impl ExternalCertificates {

@@ -13,7 +13,7 @@ use mtls::{
     connect::connect_tls,
     login::{Login, RootChannel, Tokens},
 };
-use planner::{access::store::Password, etcd::LAST_ENTRY, names::Names};
+use planner::{etcd::LAST_ENTRY, names::Names, observed::access::Password};
 use proto::etcdserverpb::{
     MoveLeaderRequest, StatusRequest, maintenance_client::MaintenanceClient,
 };

@@ -23,8 +23,9 @@ use kube::{
     core::NamespaceResourceScope,
 };
 use planner::{
-    migration::{helm_advice, pod_names_slice},
+    desired::migration::pod_names_slice,
     names::{CUTOVER, MIGRATE_TO, Names},
+    sites::migration::helm_advice,
 };
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

@@ -8,7 +8,7 @@ use crds::{
 use kube::ResourceExt;
 use planner::{
     names::{FENCE, RECOVER},
-    plan::hash_recovery_request,
+    recovery::request::hash_recovery_request,
 };
 use serde_json::json;
 

@@ -1,5 +1,7 @@
 //! Observes a cluster's EtcdUsers and EtcdRoles, their Secrets, and the users and roles in etcd.
 
+use planner::message::Reason;
+use planner::observed::access::{Password, PasswordCheck, Store, Version};
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use crds::{
@@ -18,7 +20,6 @@ use planner::{
         settings::{
             KubernetesIssuer, ObservedConfigMap, ObservedPod, ObservedSettings, normalize_keys,
         },
-        store::{Password, PasswordCheck, Store, Version},
     },
     desired::access::ACCESS_VOLUME,
     message::ConditionReason,
@@ -127,7 +128,7 @@ pub(super) fn cluster_facts(observed: &Observed) -> Cluster {
 
 fn unavailable(cause: &str) -> ConditionReason {
     let message = format!("the cluster is not available: {cause}");
-    ConditionReason::new("ClusterUnavailable", message)
+    ConditionReason::new(Reason::ClusterUnavailable, message)
 }
 
 /// Extracts a password from a Secret. An error message never contains the password.
@@ -139,7 +140,7 @@ fn parse_password(
     let Some((secret, bytes)) = entry else {
         let message =
             format!("there is no Secret {name} with the key {key} in this namespace. Create it");
-        return Err(ConditionReason::new("SecretMissing", message));
+        return Err(ConditionReason::new(Reason::SecretMissing, message));
     };
     let problem = match String::from_utf8(bytes.0.clone()) {
         Err(_) => "is not UTF-8",
@@ -161,7 +162,7 @@ fn parse_password(
         }
     };
     let message = format!("the password in the Secret {name} {problem}. Correct it");
-    Err(ConditionReason::new("InvalidPassword", message))
+    Err(ConditionReason::new(Reason::InvalidPassword, message))
 }
 
 /// Parses the Secret with a user's certificate. A certificate without its matching key counts as missing.
@@ -351,7 +352,7 @@ pub(super) async fn connect_and_read_auth_store<C: Connect>(
 ) -> Result<(Store, C::Session), ConditionReason> {
     if observed.spec.paused {
         let message = "spec.paused of the EtcdCluster is true, so nothing is changed in etcd";
-        return Err(ConditionReason::new("ClusterPaused", message));
+        return Err(ConditionReason::new(Reason::ClusterPaused, message));
     }
     if observed.spec.hibernated {
         return Err(unavailable("it is hibernated"));

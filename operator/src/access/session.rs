@@ -4,7 +4,7 @@ use std::{future::Future, time::Duration};
 
 use crds::users::Access;
 use mtls::connect::ConnectionSettings;
-use planner::access::store::{AllNames, Change, Grants, Keys, Password, PasswordCheck, Version};
+use planner::observed::access::{AllNames, Change, Grants, Keys, Password, PasswordCheck, Version};
 use proto::{
     authpb::{Permission, UserAddOptions, permission::Type},
     etcdserverpb::{

@@ -10,12 +10,11 @@ use kube::{
     core::NamespaceResourceScope,
 };
 use planner::{
-    backup::Request,
     common::Common,
     desired::has_desired_fields,
     metadata::ObjectVersion,
     names::{CLUSTER, CLUSTER_UID},
-    observed::Observed,
+    observed::{Observed, requests::Request},
 };
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};

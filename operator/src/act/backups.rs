@@ -8,7 +8,6 @@ use k8s_openapi::api::{
 };
 use kube::ResourceExt;
 use planner::{
-    backup::Step,
     desired::Desired,
     metadata::ObjectVersion,
     names::{
@@ -16,6 +15,7 @@ use planner::{
         TLS_MODE_ANNOTATION,
     },
     observed::{Observed, backups::Progress},
+    step::backup::BackupStep as Step,
 };
 use serde_json::{Value, json};
 

@@ -18,9 +18,8 @@ use planner::{
         DESIRED_HASH_ANNOTATION, ROTATE_CA, Side,
     },
     observed::Observed,
-    pki::{
-        Authority, Certificate, Issuer, Key, Pair, SIGNING_BUNDLE, step::Step, subject_alt_names,
-    },
+    pki::{Authority, Certificate, Issuer, Key, Pair, SIGNING_BUNDLE, subject_alt_names},
+    step::certificates::CertificateStep as Step,
 };
 use serde_json::{Map, Value, json};
 

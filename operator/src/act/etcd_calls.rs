@@ -2,7 +2,7 @@
 
 use std::future::Future;
 
-use planner::{names::DEFRAGMENTED, observed::Observed, plan::EtcdStep};
+use planner::{names::DEFRAGMENTED, observed::Observed, step::EtcdStep};
 use serde_json::json;
 
 use crate::{

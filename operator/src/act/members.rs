@@ -11,9 +11,10 @@ use k8s_openapi::{
 };
 use planner::{
     desired::Desired,
+    facts::{Facts, members::departing_members},
     names::{CLUSTER, CLUSTER_UID, MEMBER, Names, RECORD, SERVING_LABEL, TEMPLATE_SINCE},
     observed::Observed,
-    plan::{Facts, PodStep, RecordStep, SetStep, departing_members, new_record},
+    step::{PodStep, RecordStep, SetStep, members::new_record},
 };
 use serde_json::{Value, json};
 

@@ -14,9 +14,9 @@ use planner::{
         Desired,
         migration::{move_patch, pod_names},
     },
-    migration::Step,
     names::{EARLIER_REPLICAS, STOPPED_FOR},
     observed::Observed,
+    step::migration::MigrationStep as Step,
 };
 use serde_json::{Value, json};
 

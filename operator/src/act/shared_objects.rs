@@ -5,7 +5,7 @@ use kube::{
     Api,
     api::{DynamicObject, Patch},
 };
-use planner::{common::Relabel, desired::Desired, observed::Observed, plan::SharedStep};
+use planner::{common::Relabel, desired::Desired, observed::Observed, step::SharedStep};
 use serde_json::{Value, json};
 
 use crate::{Error, etcd::Etcd};

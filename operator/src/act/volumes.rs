@@ -12,7 +12,7 @@ use planner::{
         RETIRED_BY, SIZE_ANNOTATION, TLS_MODE_ANNOTATION,
     },
     observed::Observed,
-    plan::{VolumeStep, WalStep},
+    step::{VolumeStep, WalStep},
 };
 use serde_json::{Value, json};
 

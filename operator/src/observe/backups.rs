@@ -10,7 +10,6 @@ use k8s_openapi::api::{
 };
 use kube::{Api, Client, Resource, ResourceExt, api::ListParams, core::NamespaceResourceScope};
 use planner::{
-    access::store::Password,
     bucket::{Bucket, Entries},
     common::Kind,
     desired::{Desired, hash},
@@ -19,6 +18,7 @@ use planner::{
         ARCHIVER_COMPONENT, BACKUP_OF_LABEL, COMPONENT, DESIRED_HASH_ANNOTATION, Names,
         PLAN_VOLUME, RESTORE, TASK_COMPONENT, TEMPLATE_HASH, UNDO_OF_LABEL,
     },
+    observed::access::Password,
     observed::{
         Observed,
         backups::{Backups, PlanVolume, Progress, StagedMember, Task},

@@ -1,6 +1,7 @@
 //! Reads and validates external certificates before any member gets them, and fetches the certificates that members
 //! use. Problems are reported, and members keep their current certificates.
 
+use planner::message::Reason;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crds::cluster::Tls;
@@ -76,7 +77,7 @@ fn validate_external(
                 external.secret,
                 missing.join(", ")
             );
-            external.problem = Some(("SANMismatch", message));
+            external.problem = Some((Reason::SANMismatch, message));
             return;
         }
     }
@@ -92,12 +93,12 @@ fn validate_external(
     if let Some(error) = first_error {
         let problem = describe_error(&error);
         let message = format!("the Secret {} is not usable: {problem}", external.secret);
-        external.problem = Some(("CertificateUnusable", message));
+        external.problem = Some((Reason::CertificateUnusable, message));
     } else if let Err(error) =
         check_operator_certificate(&external.operator_client, &external.trusted)
     {
         let message = format!("members would reject the operator's client certificate: {error}");
-        external.problem = Some(("CertificateUnusable", message));
+        external.problem = Some((Reason::CertificateUnusable, message));
     }
 }
 
@@ -190,7 +191,7 @@ async fn read_external(
             .find(|file| !data.contains_key(**file))
         {
             let message = format!("the Secret {name}, which spec.tls names, has no {file}");
-            problem.get_or_insert(("SecretMissing", message));
+            problem.get_or_insert((Reason::SecretMissing, message));
         }
         files.push(data);
     }

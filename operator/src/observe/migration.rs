@@ -10,8 +10,7 @@ use k8s_openapi::api::{
 };
 use kube::{Api, Client, ResourceExt, api::ListParams, core::Selector};
 use planner::{
-    desired::migration::describe_service,
-    migration::pod_names_slice,
+    desired::migration::{describe_service, pod_names_slice},
     names::Side,
     observed::{Observed, certificates::text},
 };

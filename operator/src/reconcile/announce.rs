@@ -7,9 +7,10 @@ use crds::{
 };
 use planner::{
     event::EventType,
-    migration::{Step as MigrationStep, helm_advice},
     observed::{Observed, pod::OUT_OF_MEMORY},
-    plan::{EtcdStep, PodStep, SetStep, Step, VolumeStep, recovery_message},
+    recovery::report::recovery_message,
+    sites::migration::helm_advice,
+    step::{EtcdStep, PodStep, SetStep, Step, VolumeStep, migration::MigrationStep},
 };
 
 use crate::etcd::Etcd;

@@ -1,5 +1,6 @@
 //! What the operator remembers about a cluster between passes. All of it may be lost at a restart without harm.
 
+use planner::message::Reason;
 use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 
 use crds::status::LogEntry;
@@ -8,7 +9,7 @@ use planner::{
     desired::TemplateId,
     etcd::{Alarm, Hash},
     observed::{DeferredStep, Failure, Observed},
-    plan::{EtcdStep, Step},
+    step::{EtcdStep, Step},
     time::backoff,
 };
 
@@ -129,7 +130,7 @@ impl ClusterState {
         &mut self,
         step_key: Cow<'static, str>,
         message: String,
-        refusal_reason: Option<&'static str>,
+        refusal_reason: Option<Reason>,
         now: Timestamp,
     ) {
         let previous_attempts = self

@@ -31,8 +31,8 @@ use operator::{
 };
 use parking_lot::Mutex;
 use planner::{
-    access::store::{AllNames, Change, Grants, Keys, Password, PasswordCheck, Version},
     names::{SERVING_LABEL, Side},
+    observed::access::{AllNames, Change, Grants, Keys, Password, PasswordCheck, Version},
     pki::{Authority, Certificate, Issuer, LEAF_LIFETIME, Pki},
 };
 use proto::etcdserverpb::{StatusRequest, maintenance_client::MaintenanceClient};

@@ -1,6 +1,9 @@
 //! Planners with deliberate bugs. The model must catch them, or it could not tell a good planner from a bad one.
 
-use planner::plan::{SharedStep, Step, plan};
+use planner::{
+    plan::plan,
+    step::{SharedStep, Step},
+};
 
 use crate::model::{
     scenario::{Action, PASSES_IN_5_MINUTES, create_cluster_with_replicas},

@@ -4,6 +4,7 @@
 //! role in `status.name`. The object gets its finalizer first, then `status.name`, and only then is etcd changed. No
 //! object changes a user or role whose name it has not recorded there.
 
+use crate::message::Reason;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Debug,
@@ -27,7 +28,7 @@ use crate::{
     pki::{Certificate, Issuer},
 };
 
-use super::store::{Change, Grants, Keys, Password, PasswordCheck, Store};
+use crate::observed::access::{Change, Grants, Keys, Password, PasswordCheck, Store};
 
 /// The observed state of a cluster's users and roles.
 #[derive(Clone, Debug)]
@@ -183,7 +184,7 @@ impl Managed for EtcdRole {
         let name = self.role_name();
         if name == ROOT {
             let message = "the role root is built in. Set another spec.roleName";
-            return Err(ConditionReason::new("NameReserved", message));
+            return Err(ConditionReason::new(Reason::NameReserved, message));
         }
         Ok(name)
     }
@@ -217,7 +218,7 @@ impl Managed for EtcdUser {
                     "the EtcdCluster {} {missing_issuer_text}",
                     self.spec.cluster
                 );
-                ConditionReason::new("IssuerMissing", message)
+                ConditionReason::new(Reason::IssuerMissing, message)
             })
         };
 
@@ -249,7 +250,7 @@ impl Managed for EtcdUser {
             let message = format!(
                 "the operator needs the user {name}, so no EtcdUser may manage it. Use another name"
             );
-            return Err(ConditionReason::new("NameReserved", message));
+            return Err(ConditionReason::new(Reason::NameReserved, message));
         }
         Ok(name)
     }
@@ -335,7 +336,7 @@ pub fn set_condition(
     let mut new = Condition {
         type_: condition_type.to_owned(),
         status: if is_true { "True" } else { "False" }.to_owned(),
-        reason: cause.reason.to_owned(),
+        reason: cause.reason.name().to_owned(),
         message: truncate_message(cause.message),
         observed_generation: generation,
         last_transition_time: Time(now),
@@ -386,7 +387,8 @@ impl<K: Managed> Decision<K> {
         let object = if reported_generation == object.meta().generation {
             object
         } else {
-            let reason = ConditionReason::new("Applying", format!("updating the {}", K::NOUN));
+            let reason =
+                ConditionReason::new(Reason::Applying, format!("updating the {}", K::NOUN));
             with_ready(object, (false, reason), now)
         };
         Self { object, action }
@@ -521,7 +523,10 @@ fn claim_name<'a, K: Managed>(
             "there is no EtcdCluster {} in this namespace. Create it, or delete this object",
             object.cluster()
         );
-        return Err(refuse(ConditionReason::new("ClusterMissing", message)));
+        return Err(refuse(ConditionReason::new(
+            Reason::ClusterMissing,
+            message,
+        )));
     };
     let name = object.desired_name(cluster).map_err(refuse)?;
 
@@ -547,7 +552,7 @@ fn claim_name<'a, K: Managed>(
             kind = K::kind(&()),
             noun = K::NOUN
         );
-        return Err(refuse(ConditionReason::new("NameTaken", message)));
+        return Err(refuse(ConditionReason::new(Reason::NameTaken, message)));
     }
 
     // A user or role that already exists in etcd is taken over only if the object adopts it.
@@ -567,7 +572,7 @@ fn claim_name<'a, K: Managed>(
                  over, set spec.adopt to true",
                 K::NOUN
             );
-            return Err(refuse(ConditionReason::new("AlreadyExists", message)));
+            return Err(refuse(ConditionReason::new(Reason::AlreadyExists, message)));
         }
     }
 
@@ -588,13 +593,13 @@ fn claim_name<'a, K: Managed>(
 fn applied_condition<K: Managed>(name: &str, store: &Store) -> (bool, ConditionReason) {
     let message = format!("the {} {name} matches the spec", K::NOUN);
     let reason = if store.version.enabled {
-        ConditionReason::new("Applied", message)
+        ConditionReason::new(Reason::Applied, message)
     } else {
         let message = format!(
             "{message}, but authentication is disabled, so every client may do everything. Set spec.auth in the \
              EtcdCluster"
         );
-        ConditionReason::new("AuthenticationOff", message)
+        ConditionReason::new(Reason::AuthenticationOff, message)
     };
     (true, reason)
 }
@@ -743,13 +748,13 @@ fn plan_certificate(
             "the Secret {secret_name} belongs to something else. It was not changed. Set another \
              spec.certificate.secretName"
         );
-        return Err(ConditionReason::new("SecretTaken", message));
+        return Err(ConditionReason::new(Reason::SecretTaken, message));
     }
 
     let Some(signer) = &cluster.signer else {
         let message = "the cluster has no CA of its own that can sign: it has no TLS, or uses your own certificates. \
                        Enable TLS, or remove spec.certificate.secretName and issue the certificate yourself";
-        return Err(ConditionReason::new("NoSigningCA", message));
+        return Err(ConditionReason::new(Reason::NoSigningCA, message));
     };
 
     status.certificate_secret = Some(secret_name.clone());
@@ -793,12 +798,12 @@ fn password_of<'a>(
     // With a password for root, the spec accepts passwords in clear text.
     if !cluster.names.uses_tls && cluster.spec.root_password().is_none() {
         let message = "the operator sends no password without TLS. Set spec.tls.enabled to true in the EtcdCluster";
-        return Err(ConditionReason::new("TLSRequired", message));
+        return Err(ConditionReason::new(Reason::TLSRequired, message));
     }
     match observed.passwords.get(&user.name_any()) {
         Some(password) => password.as_ref().map(Some).map_err(Clone::clone),
         None => Err(ConditionReason::new(
-            "SecretMissing",
+            Reason::SecretMissing,
             "the Secret of the password was not read",
         )),
     }
@@ -933,7 +938,7 @@ pub fn plan_user(observed: &ObservedAccess, user: &EtcdUser) -> Decision<EtcdUse
             "etcd has no role {}. Create an EtcdRole for it, or remove it from spec.roles. The other roles are granted",
             missing_roles.join(", ")
         );
-        (!missing_roles.is_empty()).then(|| ConditionReason::new("RoleMissing", message))
+        (!missing_roles.is_empty()).then(|| ConditionReason::new(Reason::RoleMissing, message))
     });
 
     match problem {

@@ -6,6 +6,7 @@
 //! recorded name that exists in etcd came back with the restore, and is deleted again. If the ID has not changed, a
 //! user recreated the name by hand, and it is dropped from the record.
 
+use crate::observed::access::{Change, Store};
 use std::collections::BTreeSet;
 
 use crds::{
@@ -13,24 +14,11 @@ use crds::{
     users::{DeletionPolicy, ROOT},
 };
 
-use crate::observed::Observed;
-
-use super::{
-    plan::{Cluster, Managed, ObservedAccess},
-    store::{Change, Store},
-};
+use super::plan::{Cluster, Managed, ObservedAccess};
 
 /// Maximum number of names in each list of the status. A deleted user that is dropped from its list is still reported
 /// after a restore, as an undeclared one.
 const MAX_NAMES: usize = 500;
-
-/// Whether users, roles and `spec.auth` were applied to the etcd cluster with this ID, or the cluster has none.
-pub(crate) fn is_access_applied(observed: &Observed, cluster_id: Option<&String>) -> bool {
-    match &observed.status.access {
-        Some(access) => access.cluster_id.as_ref() == cluster_id,
-        None => observed.spec.auth.is_none(),
-    }
-}
 
 /// etcd's users and roles, if the declared ones were never applied to this cluster ID: the cluster is new or restored.
 fn unreconciled_users_and_roles(cluster: &Cluster) -> Option<&Store> {

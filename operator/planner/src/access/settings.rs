@@ -4,6 +4,8 @@
 //! Members get the keys of Kubernetes' ServiceAccounts in that ConfigMap. So they need no token and no route to the API
 //! server, and logins work while it is down. That API server may even store its data in this cluster.
 
+use crate::message::Reason;
+use crate::observed::access::{Change, Store};
 use std::collections::BTreeMap;
 
 use crds::{
@@ -24,10 +26,7 @@ use crate::{
     pki::Certificate,
 };
 
-use super::{
-    plan::Cluster,
-    store::{Change, Store},
-};
+use super::plan::Cluster;
 
 /// The smallest accepted value of a limit in bytes.
 const MIN_LIMIT_BYTES: u64 = 1024;
@@ -231,8 +230,8 @@ fn render_issuers(
             Err(error) => {
                 let previous = observed.map.as_ref().and_then(|map| previous_issuer(&map.files));
                 let (reason, effect) = match previous {
-                    Some(_) => ("KeysStale", "Members keep the previous keys"),
-                    None => ("KeysUnavailable", "Their tokens are refused"),
+                    Some(_) => (Reason::KeysStale, "Members keep the previous keys"),
+                    None => (Reason::KeysUnavailable, "Their tokens are refused"),
                 };
                 let message = format!(
                     "the keys of ServiceAccounts cannot be read from the API server: {error}. {effect}. The operator \
@@ -270,7 +269,7 @@ fn render_issuers(
             Err(error) => {
                 let name = issuer.name;
                 let message = format!("tokens of the issuer {name} are refused: {error}");
-                problem = Some((false, ConditionReason::new("InvalidIssuer", message)));
+                problem = Some((false, ConditionReason::new(Reason::InvalidIssuer, message)));
             }
         }
     }
@@ -335,7 +334,10 @@ fn unmatchable_rule_condition(
 ) -> Option<(bool, ConditionReason)> {
     let problem = find_unmatchable(file)?;
     let message = format!("spec.clientLimits.{problem}");
-    Some((true, ConditionReason::new("LimitNeverMatches", message)))
+    Some((
+        true,
+        ConditionReason::new(Reason::LimitNeverMatches, message),
+    ))
 }
 
 /// Renders the entries of the ConfigMap, and returns any problem of the spec as (is `AccessReady` true, reason). Both
@@ -355,7 +357,7 @@ fn render(
         }
         Err(error) => {
             let message = format!("spec.clientLimits.{error}. Members keep their previous limits");
-            problem = Some((false, ConditionReason::new("InvalidLimits", message)));
+            problem = Some((false, ConditionReason::new(Reason::InvalidLimits, message)));
             let previous = observed
                 .map
                 .as_ref()
@@ -419,14 +421,14 @@ fn authentication_changes(
             "authentication is not enabled yet. Create the Secret {} with the entry {}",
             secret.name, secret.key
         );
-        return Err(ConditionReason::new("SecretMissing", message));
+        return Err(ConditionReason::new(Reason::SecretMissing, message));
     }
     // Without a password, the operator has only its certificate. While members accept both TLS and plaintext, the
     // cluster may still return to plaintext, which would lock the operator out.
     if password.is_none() && (!cluster.names.uses_tls || cluster.names.accepts_tls_and_plaintext) {
         let message = "authentication needs TLS, and is not enabled yet. Set spec.tls.enabled to true, and complete \
                        the change that the condition TLSReady describes";
-        return Err(ConditionReason::new("TLSRequired", message));
+        return Err(ConditionReason::new(Reason::TLSRequired, message));
     }
     let has_root_role = |user: &str| {
         let roles = store.user(user);
@@ -438,7 +440,7 @@ fn authentication_changes(
              common name {:?}. Give the certificate in spec.tls.client.operatorClientSecretRef the common name root",
             cluster.operator
         );
-        return Err(ConditionReason::new("OperatorNotRoot", message));
+        return Err(ConditionReason::new(Reason::OperatorNotRoot, message));
     }
 
     let root = || ROOT.to_owned();
@@ -478,7 +480,7 @@ pub fn plan_settings(
         authentication_changes(cluster, auth, store)
     });
 
-    let applying = |message: &str| Some((false, ConditionReason::new("Applying", message)));
+    let applying = |message: &str| Some((false, ConditionReason::new(Reason::Applying, message)));
     let flags = access_file_flags(&cluster.spec);
     let has_file_flags = |pod: &ObservedPod| flags.iter().all(|flag| pod.flags.contains(flag));
     let config_map = observed.map.as_ref();
@@ -492,13 +494,13 @@ pub fn plan_settings(
                  rename it",
                 cluster.names.access_config_map()
             );
-            Some((false, ConditionReason::new("ConfigMapTaken", message)))
+            Some((false, ConditionReason::new(Reason::ConfigMapTaken, message)))
         }
         // Keep `AccessReady` until the ConfigMap is deleted: it shows a restarted operator that a cleanup is pending.
         (None, _) if flags.is_empty() => {
             (step.is_some() || config_map.is_some_and(|config_map| config_map.is_own)).then(|| {
                 let message = "spec.auth is not set, so authentication stays as it is";
-                (true, ConditionReason::new("NotManaged", message))
+                (true, ConditionReason::new(Reason::NotManaged, message))
             })
         }
         (_, Err(reason)) => Some((false, reason.clone())),
@@ -509,15 +511,21 @@ pub fn plan_settings(
         _ if problem.is_some() => problem,
         (Some(auth), _) if auth.enabled => {
             let message = "authentication is enabled";
-            Some((true, ConditionReason::new("AuthenticationEnabled", message)))
+            Some((
+                true,
+                ConditionReason::new(Reason::AuthenticationEnabled, message),
+            ))
         }
         (None, _) => Some((
             true,
-            ConditionReason::new("Applied", "the limits are configured"),
+            ConditionReason::new(Reason::Applied, "the limits are configured"),
         )),
         _ => {
             let message = "spec.auth.enabled is false: every client may do everything";
-            Some((true, ConditionReason::new("AuthenticationOff", message)))
+            Some((
+                true,
+                ConditionReason::new(Reason::AuthenticationOff, message),
+            ))
         }
     };
 

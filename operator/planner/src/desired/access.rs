@@ -4,7 +4,7 @@
 use crds::EtcdClusterSpec;
 use serde_json::{Value, json};
 
-use super::{Desired, SECRET_MODE};
+use crate::desired::{Desired, pods::SECRET_MODE};
 
 /// The name of a pod's volume with the ConfigMap of OIDC issuers and client limits.
 pub const ACCESS_VOLUME: &str = "access";

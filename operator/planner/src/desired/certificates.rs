@@ -99,7 +99,7 @@ impl Desired<'_> {
         json!({
             "name": CERTIFICATES_VOLUME,
             "projected": {
-                "defaultMode": super::SECRET_MODE,
+                "defaultMode": super::pods::SECRET_MODE,
                 "sources": [{ "secret": secret }, { "configMap": bundles }],
             },
         })

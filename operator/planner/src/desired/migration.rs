@@ -15,16 +15,16 @@ use serde_json::{Value, json};
 
 use crate::{
     common::{SYNC_OPTIONS, add_options},
-    migration::pod_names_slice,
+    desired::{Desired, SpecError, parse_object, pods::SECRET_MODE},
     names::{CLIENT_PORT, CLUSTER, LOST_ADDRESS, MIGRATE_TO, Names, SERVING_LABEL},
 };
 
-use super::{Desired, SECRET_MODE, SpecError, parse_object};
-
 /// The name of a pod's volume with the credentials for the source, which is mounted at the root under this name.
 const SOURCE_VOLUME: &str = "source";
+
 /// The name of the members' port for clients.
 const CLIENT_PORT_NAME: &str = "client";
+
 /// Annotations that keep Helm, Argo CD and Flux from deleting a Service when its chart is switched off.
 const KEEP_ANNOTATIONS: [(&str, &str); 3] = [
     ("helm.sh/resource-policy", "keep"),
@@ -200,4 +200,9 @@ impl Desired<'_> {
         let projected = json!({ "defaultMode": SECRET_MODE, "sources": sources });
         (!sources.is_empty()).then(|| json!({ "name": SOURCE_VOLUME, "projected": projected }))
     }
+}
+
+/// The name of the EndpointSlice that keeps the names of the source's pods in a headless Service.
+pub fn pod_names_slice(service: &str) -> String {
+    format!("{service}-cairn")
 }

@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-use super::{Desired, SpecError, annotate_desired_hash, parse_object, to_json};
+use crate::desired::{Desired, SpecError, compare::annotate_desired_hash, parse_object, to_json};
 
 /// DNS ports. OpenShift's DNS servers listen on the second one.
 const DNS_PORTS: [i32; 2] = [53, 5353];

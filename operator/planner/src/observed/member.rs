@@ -17,15 +17,21 @@ use crate::{
     etcd::StatusReport,
     message::normalize_message,
     metadata::{ObjectVersion, annotation, is_labelled, is_serving},
-    names::{self, Names, TlsMode},
+    names::{
+        CLASS_ANNOTATION, CLUSTER_ID, DEFRAGMENTED, EXPANDED_AT, NAMESPACE_ANNOTATION, Names,
+        RETIRED, RETIRED_BY, SIZE_ANNOTATION, SPEC_HASH, TlsMode, VOLUME_UID, WAL_VOLUME,
+    },
+    observed::pod::{ObservedPod, SERVER},
 };
-
-use super::pod::{ObservedPod, SERVER};
 
 /// Phase of a PVC whose volume is permanently lost.
 const LOST: &str = "Lost";
+
 /// Phase of a PVC that is not bound yet.
 const PENDING: &str = "Pending";
+
+/// The retirement reason on the PVCs of old members, if a safety backup of their data was taken before the restore.
+pub(crate) const RETIRED_BY_RESTORE: &str = "Restore";
 
 /// The observed state of a member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -199,7 +205,7 @@ pub fn parse_stateful_set(set: &StatefulSet) -> ObservedStatefulSet {
         TemplateId::read(pod_metadata.and_then(|metadata| metadata.annotations.as_ref()));
     if template.is_from_first_operator() {
         // The first operator version stored the hash on the StatefulSet, not in its pod template.
-        template.spec_hash = annotation(&set.metadata, names::SPEC_HASH).unwrap_or_default();
+        template.spec_hash = annotation(&set.metadata, SPEC_HASH).unwrap_or_default();
     }
     ObservedStatefulSet {
         preconditions: ObjectVersion::of(&set.metadata),
@@ -242,31 +248,29 @@ pub fn parse_pvc(pvc: &PersistentVolumeClaim, owner_uid: &str) -> Volume {
 
     Volume {
         preconditions: ObjectVersion::of(&pvc.metadata),
-        cluster_id: annotation(&pvc.metadata, names::CLUSTER_ID),
+        cluster_id: annotation(&pvc.metadata, CLUSTER_ID),
         tls_mode: TlsMode::read(pvc.annotations()),
-        moved_from: annotation(&pvc.metadata, names::NAMESPACE_ANNOTATION)
+        moved_from: annotation(&pvc.metadata, NAMESPACE_ANNOTATION)
             .filter(|name| Some(name) != pvc.metadata.namespace.as_ref()),
         owned: owners.iter().any(|owner| owner.uid == owner_uid),
         requested_bytes: requested.and_then(quantity::bytes).unwrap_or_default(),
-        size: annotation(&pvc.metadata, names::SIZE_ANNOTATION)
+        size: annotation(&pvc.metadata, SIZE_ANNOTATION)
             .and_then(|size| quantity::bytes(&Quantity(size))),
         capacity: capacity.and_then(quantity::bytes),
         created_at: pvc.metadata.creation_timestamp.as_ref().map(|time| time.0),
-        expanded_at: annotation(&pvc.metadata, names::EXPANDED_AT)
-            .and_then(|time| time.parse().ok()),
+        expanded_at: annotation(&pvc.metadata, EXPANDED_AT).and_then(|time| time.parse().ok()),
         resizing: resizing.map(|condition| {
             let message = normalize_message(condition.message.as_deref().unwrap_or_default());
             format!("{}: {message}", condition.type_)
         }),
         class: spec.and_then(|spec| spec.storage_class_name.clone()),
-        spec_class: annotation(&pvc.metadata, names::CLASS_ANNOTATION),
+        spec_class: annotation(&pvc.metadata, CLASS_ANNOTATION),
         pending: phase == Some(PENDING),
         deleting: pvc.metadata.deletion_timestamp.is_some(),
         lost: phase == Some(LOST),
-        retired_by: annotation(&pvc.metadata, names::RETIRED_BY),
-        retired_at: annotation(&pvc.metadata, names::RETIRED).and_then(|time| time.parse().ok()),
-        defragmented: annotation(&pvc.metadata, names::DEFRAGMENTED)
-            .and_then(|time| time.parse().ok()),
+        retired_by: annotation(&pvc.metadata, RETIRED_BY),
+        retired_at: annotation(&pvc.metadata, RETIRED).and_then(|time| time.parse().ok()),
+        defragmented: annotation(&pvc.metadata, DEFRAGMENTED).and_then(|time| time.parse().ok()),
         // `find_wal_pvc` determines this from all PVCs.
         wal: None,
     }
@@ -278,7 +282,7 @@ pub fn find_wal_pvc(
     all_pvcs: &[PersistentVolumeClaim],
     names: &Names,
 ) -> Option<Wal> {
-    annotation(&data_pvc.metadata, names::WAL_VOLUME)?;
+    annotation(&data_pvc.metadata, WAL_VOLUME)?;
     let name = names.wal_volume(names.member_number(&data_pvc.name_any())?);
     let Some(pvc) = all_pvcs.iter().find(|pvc| pvc.name_any() == name) else {
         return Some(Wal::Missing);
@@ -291,7 +295,7 @@ pub fn find_wal_pvc(
     }
     // A backup tool restores both PVCs without owners, so a WAL PVC without an owner is accepted. The exception is a
     // member that has never started: it must not get the WAL of an earlier cluster.
-    let has_started = annotation(&data_pvc.metadata, names::CLUSTER_ID).is_some();
+    let has_started = annotation(&data_pvc.metadata, CLUSTER_ID).is_some();
     if !wal.owned && !is_labelled && !has_started {
         return Some(Wal::Missing);
     }
@@ -306,6 +310,6 @@ pub fn parse_record(map: &ConfigMap) -> ObservedRecord {
     ObservedRecord {
         preconditions: ObjectVersion::of(&map.metadata),
         record: text.and_then(|text| serde_json::from_str(text).ok()),
-        volume_uid: annotation(&map.metadata, names::VOLUME_UID),
+        volume_uid: annotation(&map.metadata, VOLUME_UID),
     }
 }

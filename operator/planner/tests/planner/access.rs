@@ -1,5 +1,7 @@
 //! Truth tables of the planners for users, roles and `spec.auth`.
 
+use planner::message::Reason;
+use planner::observed::access::{AllNames, Change, Keys, Password, PasswordCheck, Store, Version};
 use std::collections::{BTreeMap, BTreeSet};
 
 use crds::{EtcdRole, EtcdUser, status::AccessStatus, users::Access};
@@ -15,7 +17,6 @@ use planner::{
         settings::{
             KubernetesIssuer, ObservedConfigMap, ObservedPod, ObservedSettings, SettingsPlan, Step,
         },
-        store::{AllNames, Change, Keys, Password, PasswordCheck, Store, Version},
     },
     message::ConditionReason,
     names::{ACCESS_FINALIZER, Names, Side},
@@ -114,7 +115,7 @@ fn store_of(observed: &mut ObservedAccess) -> &mut Store {
 }
 
 fn make_etcd_unavailable(observed: &mut ObservedAccess) {
-    cluster_of(observed).store = Err(ConditionReason::new("ClusterUnavailable", "down"));
+    cluster_of(observed).store = Err(ConditionReason::new(Reason::ClusterUnavailable, "down"));
 }
 
 /// The action in words, or the reason of the condition `Ready` if there is no action.
@@ -615,7 +616,7 @@ fn a_role_gets_exactly_its_permissions() {
 /// Whether the planned condition is true, and its reason.
 fn condition_of(plan: &SettingsPlan) -> (bool, &'static str) {
     let (holds, cause) = plan.condition.as_ref().unwrap();
-    (*holds, cause.reason)
+    (*holds, cause.reason.name())
 }
 
 #[test]

@@ -4,7 +4,7 @@ use contract::backup::{Problem, Report};
 use crds::status::condition::BACKUP_HEALTHY;
 use planner::{
     observed::Observed,
-    plan::{SharedStep, Step},
+    step::{SharedStep, Step},
 };
 use serde_json::{from_value, json};
 

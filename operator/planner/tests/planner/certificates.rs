@@ -9,14 +9,15 @@ use std::{
 use jiff::{SignedDuration, Timestamp};
 use mtls::issue::{self, Use};
 use planner::{
+    facts::Facts,
     metadata::ObjectVersion,
     names::Side,
     observed::Observed,
     pki::{
         Authority, CaBundles, Certificate, ClientSecret, Issuer, LEAF_LIFETIME, MemberCertificates,
-        Pki, Pod, Port, PresentedCertificates, step::Step as CertificateStep, subject_alt_names,
+        Pki, Pod, Port, PresentedCertificates, subject_alt_names,
     },
-    plan::{Facts, Step},
+    step::{Step, certificates::CertificateStep},
 };
 use proptest::prelude::*;
 

@@ -11,6 +11,7 @@ use jiff::SignedDuration;
 use k8s_openapi::apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::Time};
 use planner::{
     etcd::{Member, StatusReport},
+    facts::{Facts, members::are_all_ready},
     metadata::ObjectVersion,
     names,
     observed::{
@@ -18,7 +19,7 @@ use planner::{
         member::{ObservedMember, ObservedRecord, ObservedStatefulSet, Volume},
         pod::ObservedPod,
     },
-    plan::{EtcdStep, Facts, Step, report::are_all_ready},
+    step::{EtcdStep, Step},
 };
 
 use crate::{

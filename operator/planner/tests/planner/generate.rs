@@ -1,5 +1,6 @@
 //! Generates arbitrary observed states of a cluster from random bytes, so that proptest can shrink them.
 
+use planner::message::Reason;
 use std::{borrow::Cow, collections::BTreeMap};
 
 use contract::{Action, Record, Termination};
@@ -14,6 +15,7 @@ use planner::{
     Settings,
     desired::TemplateId,
     etcd::{Alarm, AlarmKind, Hash, Member, StatusReport},
+    facts::quorum,
     metadata::ObjectVersion,
     names::Names,
     observed::{
@@ -22,8 +24,9 @@ use planner::{
         pod::{DISK_FAILED, ObservedPod},
     },
     pki::Pki,
-    plan::{SharedStep, Step, plan, quorum},
+    plan::plan,
     schedule::Maintenance,
+    step::{SharedStep, Step},
     versions::RELEASES,
 };
 
@@ -382,7 +385,7 @@ fn random_deferred_step(random: &mut RandomBytes) -> DeferredStep {
         attempts: 1,
         until: random.pick(&[minutes_ago(1), in_minutes(1)]),
         message: "no".into(),
-        refused: random.pick(&[None, Some("RequestRefused")]),
+        refused: random.pick(&[None, Some(Reason::RequestRefused)]),
     }
 }
 

@@ -5,12 +5,13 @@ use crds::{cluster::RetainPolicy, status::OperationType};
 use jiff::SignedDuration;
 use planner::{
     etcd::AlarmKind,
+    facts::{Facts, quorum},
     observed::{
         Observed,
         member::ObservedMember,
         pod::{DISK_FAILED, FOREIGN_DATA},
     },
-    plan::{EtcdStep, Facts, PodStep, RecordStep, SetStep, SharedStep, Step, VolumeStep, quorum},
+    step::{EtcdStep, PodStep, RecordStep, SetStep, SharedStep, Step, VolumeStep},
 };
 
 use crate::{

@@ -15,14 +15,17 @@ mod rules;
 mod sites;
 mod tls;
 
+use planner::message::Reason;
 use std::collections::BTreeMap;
 
 use crds::status::{Abandoned, OperationType, condition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use planner::{
     etcd::{Member, SnapshotRoom},
+    facts::Facts,
     observed::{Observed, ObservedNode},
-    plan::{AT_REST, Facts, RULES, RecordStep, SetStep, Step, plan},
+    plan::plan,
+    step::{RecordStep, SetStep, Step},
 };
 use proptest::prelude::*;
 
@@ -218,80 +221,29 @@ fn update_skips_pods_on_unreachable_nodes() {
     }
 }
 
-/// `docs/troubleshooting/conditions.md` must describe every reason of a condition. Reasons are the capitalized one-word
-/// strings in the planner's sources, except steps, rules and the words listed below.
 #[test]
 fn every_condition_reason_is_documented() {
-    let conditions_page = include_str!("../../../../docs/troubleshooting/conditions.md");
-    let sources = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let folders = ["plan", "plan/certificates", "plan/report", "plan/site"]
-        .map(|folder| sources.join(folder));
-    let files = folders
-        .iter()
-        .flat_map(|folder| std::fs::read_dir(folder).unwrap())
-        .map(|entry| entry.unwrap().path())
-        .filter(|path| path.is_file() && !path.ends_with("step.rs"));
-    let other_files = [
-        "plan.rs",
-        "../../src/observe/certificates.rs",
-        "access/plan.rs",
-        "access/settings.rs",
-    ]
-    .map(|file| sources.join(file));
-
-    let mut reason_count = 0;
-    for path in files.chain(other_files) {
-        let text = std::fs::read_to_string(&path).unwrap();
-        for word in text.split('"') {
-            let is_one_word = word
-                .chars()
-                .all(|character| character.is_ascii_alphabetic());
-            let is_capitalized = word.starts_with(|character: char| character.is_ascii_uppercase());
-            let is_rule = word == AT_REST || RULES.iter().any(|rule| rule.name == word);
-            if !is_one_word
-                || !is_capitalized
-                || is_rule
-                || ["UTC", "PersistentVolumeClaim"].contains(&word)
-            {
-                continue;
-            }
-            assert!(
-                conditions_page
-                    .split(|character: char| !character.is_ascii_alphanumeric())
-                    .any(|known| known == word),
-                "{path:?}: {word}"
-            );
-            reason_count += 1;
-        }
-    }
-    // Guards against a search that finds nothing.
-    assert!(reason_count > 60, "{reason_count}");
+    let page = include_str!("../../../../docs/troubleshooting/conditions.md");
+    let is_documented = |name| {
+        page.split(|character: char| !character.is_ascii_alphanumeric())
+            .any(|word| word == name)
+    };
+    let mut missing: Vec<&str> = Reason::ALL.iter().map(|reason| reason.name()).collect();
+    missing.retain(|name| !is_documented(*name));
+    assert!(missing.is_empty(), "{missing:?}");
 }
 
-/// The generator must reach every step, or the invariants would hold without being tested. Each reason of Stalled or
-/// Reconciling that occurs must also be documented.
+/// The generator must reach every step, or the invariants would hold without being tested.
 #[test]
 fn generated_states_reach_every_step() {
     use rand::{RngCore, SeedableRng};
     let mut rng = rand::rngs::StdRng::seed_from_u64(1);
     let mut step_counts = BTreeMap::<String, u32>::new();
-    let conditions_page = include_str!("../../../../docs/troubleshooting/conditions.md");
 
     for _ in 0..100_000 {
         let mut bytes = vec![0; RANDOM_BYTES_PER_STATE];
         rng.fill_bytes(&mut bytes);
-        let (observed, step) = plan_until_stable(arbitrary_state(bytes));
-        for condition in &observed.status.conditions {
-            let needs_description = ["Stalled", "Reconciling"].contains(&condition.type_.as_str());
-            let is_described = !needs_description
-                || condition.status != "True"
-                || conditions_page.contains(&condition.reason);
-            assert!(
-                is_described,
-                "docs/troubleshooting/conditions.md says nothing of {}",
-                condition.reason
-            );
-        }
+        let (_, step) = plan_until_stable(arbitrary_state(bytes));
 
         // Writes of a bootstrap record are counted by the record's action.
         let name = match &step {

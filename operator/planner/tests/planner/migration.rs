@@ -5,12 +5,12 @@ use cutover::{Activity, ClusterId, Clusters, Handover, Phase, Request, Status};
 use k8s_openapi::api::{apps::v1::StatefulSet, core::v1::Pod};
 use kube::ResourceExt;
 use planner::{
-    access::store::Password,
     desired::migration::{move_patch, moved_selector, pod_names},
-    migration::Step as MigrationStep,
     names::{CUTOVER, EARLIER_REPLICAS, MIGRATE_TO, STOPPED_FOR},
     observed::Observed,
-    plan::{Step, plan},
+    observed::access::Password,
+    plan::plan,
+    step::{Step, migration::MigrationStep},
 };
 use serde_json::{from_value, json};
 

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use contract::Action;
 use crds::status::OperationType;
 use planner::{
+    facts::Facts,
     names::RECOVER,
     observed::{Observed, member::ObservedMember},
-    plan::Facts,
 };
 
 use crate::generate::{

@@ -1,6 +1,7 @@
 //! One truth table for each rule of the planner: a change to a cluster of three healthy members, and the rule's
 //! decision.
 
+use planner::message::Reason;
 use std::collections::BTreeSet;
 
 use contract::{Action, Termination};
@@ -11,8 +12,8 @@ use crds::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use planner::{
-    backup::Step as BackupStep,
     etcd::{Alarm, AlarmKind, Member, StatusReport},
+    facts::Facts,
     names::{ADOPT, CLIENTS_MOVED, DEFRAGMENT, FINAL_BACKUP_FINALIZER, RECOVER},
     observed::{
         DeferredStep, Foreign, Observed, ObservedNode,
@@ -20,7 +21,11 @@ use planner::{
         member::{ObservedMember, ObservedStatefulSet, Volume},
         pod::{DATA_LOST, DISK_FAILED, ObservedPod},
     },
-    plan::{AT_REST, EtcdStep, Facts, RULES, Step, Verdict, plan},
+    plan::{
+        plan,
+        rules::{AT_REST, RULES},
+    },
+    step::{EtcdStep, Step, backup::BackupStep, verdict::Verdict},
     versions::Release,
 };
 use serde_json::{from_value, json};
@@ -199,7 +204,7 @@ fn defer_step(observed: &mut Observed, step: &'static str) {
         attempts: 1,
         until: in_minutes(1),
         message: "exceeded quota".into(),
-        refused: Some("RequestRefused"),
+        refused: Some(Reason::RequestRefused),
     };
     observed.deferred.insert(step.into(), deferred);
 }
@@ -432,21 +437,6 @@ const TABLES: &[TruthTable] = &[
             (no_change, NO_DECISION),
             (lose_quorum, NO_DECISION),
             (|observed| observed.spec.paused = true, step("Rest")),
-            // A paused cluster still reports its problems.
-            (
-                |observed| {
-                    observed.spec.paused = true;
-                    lose_quorum(observed);
-                },
-                step("Rest").stalled("QuorumLost"),
-            ),
-            (
-                |observed| {
-                    observed.spec.paused = true;
-                    response_mut(observed, FOLLOWER).cluster_id = FOREIGN_CLUSTER_ID;
-                },
-                step("Rest").stalled("ClusterIDMismatch"),
-            ),
         ],
     },
     TruthTable {
@@ -1569,31 +1559,6 @@ const TABLES: &[TruthTable] = &[
         ],
     },
     TruthTable {
-        rule: "ReportStaleRecovery",
-        rows: &[
-            (no_change, NO_DECISION),
-            (
-                |observed| annotate(observed, RECOVER, r#"{"from":"db-0","discard":["db-1"]}"#),
-                step("Rest").stalled("RecoveryRefused"),
-            ),
-            // The annotation discards no current member.
-            (
-                |observed| annotate(observed, RECOVER, r#"{"from":"db-0","discard":["db-7"]}"#),
-                NO_DECISION,
-            ),
-        ],
-    },
-    TruthTable {
-        rule: "ReportRefusedFence",
-        rows: &[
-            (no_change, NO_DECISION),
-            (
-                |observed| _ = observed.fenced.insert(FOLLOWER),
-                step("Rest").stalled("FenceRefused"),
-            ),
-        ],
-    },
-    TruthTable {
         rule: "ReportFailedRequests",
         rows: &[
             (no_change, NO_DECISION),
@@ -1601,23 +1566,17 @@ const TABLES: &[TruthTable] = &[
                 |observed| {
                     observed.network_policy = None;
                     defer_step(observed, "CreateNetworkPolicy");
+                    observed
+                        .deferred
+                        .values_mut()
+                        .for_each(|step| step.refused = None);
                 },
-                step("Rest").stalled("RequestRefused"),
+                step("Wait").reconciling("RequestFailed"),
             ),
-            // The refused step is no longer needed.
+            // The failed step is no longer needed.
             (
                 |observed| defer_step(observed, "CreateNetworkPolicy"),
                 NO_DECISION,
-            ),
-        ],
-    },
-    TruthTable {
-        rule: "ReportInvalidWindows",
-        rows: &[
-            (no_change, NO_DECISION),
-            (
-                |observed| observed.maintenance.parse_error = Some("found 25".into()),
-                step("Rest").stalled("InvalidSchedule"),
             ),
         ],
     },
@@ -1711,8 +1670,8 @@ fn decision_of(verdict: Option<Verdict>) -> Decision {
     };
     let decision = step(verdict.step.name());
     match (verdict.stalled, verdict.working) {
-        (Some(cause), _) => decision.stalled(cause.reason),
-        (None, Some(cause)) => decision.reconciling(cause.reason),
+        (Some(cause), _) => decision.stalled(cause.reason.name()),
+        (None, Some(cause)) => decision.reconciling(cause.reason.name()),
         (None, None) => decision,
     }
 }
@@ -1884,4 +1843,82 @@ fn crowded_database_with_storage_limits_is_compacted_without_growth() {
             "{limits} {percent} {minutes}"
         );
     }
+}
+
+/// A change to the healthy cluster, and the reason of the condition Stalled after it.
+type ProblemRow = (fn(&mut Observed), Option<&'static str>);
+
+const PROBLEMS: &[ProblemRow] = &[
+    (no_change, None),
+    (
+        |observed| {
+            observed.spec.paused = true;
+            lose_quorum(observed);
+        },
+        Some("QuorumLost"),
+    ),
+    (
+        |observed| {
+            observed.spec.paused = true;
+            response_mut(observed, FOLLOWER).cluster_id = FOREIGN_CLUSTER_ID;
+        },
+        Some("ClusterIDMismatch"),
+    ),
+    (
+        |observed| annotate(observed, RECOVER, r#"{"from":"db-0","discard":["db-1"]}"#),
+        Some("RecoveryRefused"),
+    ),
+    // The annotation discards no current member.
+    (
+        |observed| annotate(observed, RECOVER, r#"{"from":"db-0","discard":["db-7"]}"#),
+        None,
+    ),
+    (|observed| _ = observed.fenced.insert(FOLLOWER), None),
+    (
+        |observed| {
+            observed.fenced.insert(FOLLOWER);
+            member_mut(observed, OTHER_FOLLOWER).response = None;
+        },
+        Some("FenceRefused"),
+    ),
+    (
+        |observed| {
+            observed.network_policy = None;
+            defer_step(observed, "CreateNetworkPolicy");
+        },
+        Some("RequestRefused"),
+    ),
+    (|observed| defer_step(observed, "CreateNetworkPolicy"), None),
+    (
+        |observed| observed.maintenance.parse_error = Some("found 25".into()),
+        Some("InvalidSchedule"),
+    ),
+];
+
+#[test]
+fn problems_are_reported_whatever_the_next_step_is() {
+    for (index, (change, expected)) in PROBLEMS.iter().enumerate() {
+        for peer_service in [Some(true), None] {
+            let mut observed = idle_cluster();
+            change(&mut observed);
+            observed.peer_service = peer_service;
+            let observed = with_stable_status(observed);
+            assert_eq!(crate::stalled_reason(&observed), *expected, "row {index}");
+        }
+    }
+}
+
+/// The rolling update has no guard of its own for this.
+#[test]
+fn no_rule_ends_the_pod_that_holds_a_deleted_volume() {
+    let mut observed = idle_cluster();
+    observed.spec.repair.mode = RepairMode::Manual;
+    outdate_all_members(&mut observed);
+    statefulset_mut(&mut observed, FOLLOWER).template = template_of(CURRENT_SPEC);
+    start_operation(&mut observed, OperationType::Roll, FOLLOWER);
+    assert_eq!(plan(&observed).step.name(), "EvictPod");
+
+    volume_mut(&mut observed, FOLLOWER).deleting = true;
+    pod_mut(&mut observed, FOLLOWER).node = Some("node".into());
+    assert_eq!(plan(&observed).step, Step::Wait);
 }

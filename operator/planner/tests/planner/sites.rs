@@ -8,7 +8,7 @@ use crds::{
 use planner::{
     names::REJOIN,
     observed::Observed,
-    plan::{EtcdStep, RecordStep, Step},
+    step::{EtcdStep, RecordStep, Step},
 };
 use proto::cairnpb::{Fork, SiteRole, SiteStatus, promote::Way, site_change::Change};
 use serde_json::{from_value, json};

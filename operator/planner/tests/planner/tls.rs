@@ -3,9 +3,11 @@
 
 use crds::status::{TlsChange, TlsStatus};
 use planner::{
+    facts::Facts,
     names::{CLIENTS_MOVED, TlsMode},
     observed::Observed,
-    plan::{EtcdStep, Facts, Step, plan},
+    plan::plan,
+    step::{EtcdStep, Step},
 };
 use proptest::prelude::*;
 

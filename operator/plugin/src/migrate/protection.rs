@@ -10,8 +10,8 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::LabelSelector,
 };
 use planner::{
-    migration::policies::{allowed_peers, selects},
     names::{CLUSTER, COMPONENT, MEMBER_COMPONENT},
+    sites::migration::policies::{allowed_peers, selects},
 };
 use serde_json::{Value, json};
 

@@ -9,12 +9,12 @@ use k8s_openapi::{
 };
 use kube::{Resource as _, ResourceExt};
 use planner::{
+    backups::copies::merge_completed_restores,
     common::{Kind, Relabel},
     desired::Desired,
     metadata::is_labelled,
     names::{CLUSTER_UID, COMPLETED_RESTORES, HAS_DATA, Names, Side},
     observed::{Observed, member::parse_pvc},
-    plan::merge_completed_restores,
 };
 use serde_json::json;
 

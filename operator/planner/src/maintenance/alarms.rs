@@ -1,0 +1,210 @@
+//! Clearing alarms. An active alarm blocks all writes, so it comes before membership changes and updates.
+//!
+//! - CORRUPT is cleared first, because no server compacts while it is active. A member whose data differs from the
+//!   majority's is replaced (see `members/repair.rs`), and then the alarm is disarmed.
+//! - NOSPACE: the operator compacts the history and defragments each member. The leader comes last, after it has handed
+//!   over leadership. The alarm is disarmed when all databases are clearly below the quota. A database that is full of
+//!   live keys stays full: only its user can decide which to delete.
+
+use crate::message::Reason;
+use std::{cmp::Reverse, time::Duration};
+
+use crds::{EtcdClusterStatus, cluster::RepairMode, status::Reclaimed};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+
+use crate::{
+    etcd::{Alarm, AlarmKind, StatusReport},
+    facts::{Facts, volumes::DEFAULT_QUOTA},
+    maintenance::defrag::defragment_step,
+    step::{EtcdStep, Step, leadership::transfer_leadership, verdict::Verdict},
+    time::saturating_add,
+};
+
+/// The alarm is disarmed when all databases are below this percentage of the quota.
+const DISARM_BELOW_PERCENT: u64 = 90;
+
+/// A member is defragmented only if that reclaims more than this percentage of the quota.
+const MIN_RECLAIM_PERCENT: u64 = 2;
+
+/// How long after an attempt to reclaim space the next one begins.
+const RECLAIM_INTERVAL: Duration = Duration::from_secs(600);
+
+/// How long a compaction may take. Until it ends, the size in use of a database is unknown.
+const COMPACTION_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// For how long the operator keeps disarming the alarm. A member whose disk is nearly full raises it again.
+const DISARM_PERIOD: Duration = Duration::from_secs(60);
+
+/// The next step to clear the active alarms.
+pub(crate) fn clear_alarms(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
+    let observed = facts.observed;
+    if !observed.has_quorum() {
+        return None;
+    }
+    // Another cluster may accept writes by now.
+    if let Some(fence) = observed.migration_fence() {
+        return Some(Verdict::stalled(
+            Reason::FencedByMigration,
+            fence.describe(),
+        ));
+    }
+    if facts.has_corrupt_alarm() {
+        return clear_corrupt_alarm(facts);
+    }
+    let is_no_space = |alarm: &&Alarm| alarm.kind == AlarmKind::NoSpace;
+    let alarm = observed.alarms.iter().find(is_no_space)?;
+    clear_no_space_alarm(facts, status, *alarm)
+}
+
+fn clear_corrupt_alarm(facts: &Facts<'_>) -> Option<Verdict> {
+    let mut voters = facts.voter_numbers();
+    // The corrupt member must be removed first.
+    if voters.any(|number| facts.is_corrupt(number)) {
+        return None;
+    }
+    let alarm = facts.observed.corrupt_alarms().next()?;
+    // Disarming is safe if a majority agrees. It is also safe with a single voter, which was not found corrupt above.
+    if facts.majority_hash().is_some() || facts.voters.len() == 1 {
+        let message = "the remaining members have the same data: disarming the alarm";
+        let step = Step::Etcd(EtcdStep::Disarm(alarm));
+        return Some(Verdict::working(step, Reason::ClearingAlarms, message));
+    }
+    if facts.observed.is_hashing {
+        let message = "the members' data differs: comparing hashes to find the corrupt ones";
+        return Some(Verdict::working(Step::Wait, Reason::ComparingKeys, message));
+    }
+    Some(Verdict::stalled(
+        Reason::CorruptUndecided,
+        "requests are refused: the members' data differs, and no majority has the same data, so the operator cannot \
+         tell which is right. Compare the members ('etcdctl endpoint hashkv --cluster') and name the wrong ones in the \
+         annotation cairn.dev/replace, or restore the cluster from a snapshot (documentation: 'Recover from a lost \
+         quorum')",
+    ))
+}
+
+fn clear_no_space_alarm(
+    facts: &Facts<'_>,
+    status: &mut EtcdClusterStatus,
+    alarm: Alarm,
+) -> Option<Verdict> {
+    let observed = facts.observed;
+    let stalled = |message: &str| Some(Verdict::stalled(Reason::NoSpace, message));
+    let working =
+        |step, message: &str| Some(Verdict::working(step, Reason::ReclaimingSpace, message));
+    if observed.spec.repair.mode == RepairMode::Manual {
+        return stalled(
+            "writes are refused: a database has reached its quota, or a disk is nearly full. spec.repair.mode is \
+             Manual: delete keys or raise the quota, compact, defragment each member, then disarm the alarm ('etcdctl \
+             alarm disarm')",
+        );
+    }
+
+    let members: Vec<(i64, &StatusReport)> = responding_voters(facts);
+    let percent_of_quota = |response: &StatusReport, percent: u64| {
+        let quota = Some(response.db_quota).filter(|quota| *quota > 0);
+        quota.unwrap_or(DEFAULT_QUOTA) / 100 * percent
+    };
+    let is_near_quota = |response: &StatusReport| {
+        response.db_size >= percent_of_quota(response, DISARM_BELOW_PERCENT)
+    };
+    let member_near_quota = members.iter().find(|(_, response)| is_near_quota(response));
+
+    // `status.attempt` records the current attempt to reclaim space. A new attempt begins after `RECLAIM_INTERVAL`,
+    // or when a database has filled up again after the alarm was disarmed.
+    let is_current_attempt = |attempt: &Reclaimed| {
+        let has_refilled = attempt.disarmed_at.is_some() && member_near_quota.is_some();
+        observed.now < saturating_add(attempt.since.0, RECLAIM_INTERVAL) && !has_refilled
+    };
+    let revision = members
+        .iter()
+        .map(|(_, response)| response.revision)
+        .max()?;
+    let attempt = status.reclaimed.take().filter(is_current_attempt);
+    let attempt = status.reclaimed.insert(attempt.unwrap_or(Reclaimed {
+        revision,
+        since: Time(observed.now),
+        disarmed_at: None,
+    }));
+
+    // `observed.compacted` says whether the history is compacted up to the revision in the observed status. It does not
+    // apply to an attempt that has just begun with another revision.
+    let has_same_revision = |before: &&Reclaimed| before.revision == attempt.revision;
+    let observed_attempt = observed.status.reclaimed.as_ref().filter(has_same_revision);
+    let is_compacted = observed_attempt.and(observed.compacted);
+    match is_compacted {
+        Some(true) => {}
+        Some(false) => {
+            let step = Step::Etcd(EtcdStep::Compact(attempt.revision));
+            return working(step, "compacting history, since there is no space");
+        }
+        None => {
+            return working(
+                Step::Wait,
+                "waiting for a member to report its oldest revision",
+            );
+        }
+    }
+
+    let can_reclaim = |response: &StatusReport| {
+        let free = response.db_size.saturating_sub(response.db_in_use);
+        free > percent_of_quota(response, MIN_RECLAIM_PERCENT)
+    };
+    if let Some((member, _)) = members
+        .iter()
+        .find(|(_, response)| is_near_quota(response) && can_reclaim(response))
+    {
+        return working(
+            reclaim_space(facts, *member)?,
+            &format!("defragmenting {}", observed.names.member(*member)),
+        );
+    }
+    if member_near_quota.is_some()
+        && observed.now < saturating_add(attempt.since.0, COMPACTION_TIMEOUT)
+    {
+        return working(Step::Wait, "waiting for the compaction to finish");
+    }
+    if member_near_quota.is_some() {
+        return stalled(
+            "writes are refused: the databases have reached the quota even after a compaction. Delete keys that you do \
+             not need (deletions are accepted), or increase spec.etcd.quotaBackendBytes. The operator does the rest \
+             within ten minutes",
+        );
+    }
+
+    // If the alarm keeps returning although the databases are small, the cause must be a full disk.
+    let first_disarmed_at = attempt.disarmed_at.get_or_insert(Time(observed.now));
+    if observed.now < saturating_add(first_disarmed_at.0, DISARM_PERIOD) {
+        working(
+            Step::Etcd(EtcdStep::Disarm(alarm)),
+            "there is space again: disarming the alarm",
+        )
+    } else {
+        stalled(
+            "writes are refused: a member keeps raising the NOSPACE alarm although its database is small, so its disk \
+             is nearly full. Increase spec.storage.size, or free space on the disk",
+        )
+    }
+}
+
+/// Defragments a member, after a leadership transfer if it is the leader. This does not require that the others have a
+/// quorum without it: writes are blocked anyway, and with one of three members down the alarm could never be cleared.
+fn reclaim_space(facts: &Facts<'_>, number: i64) -> Option<Step> {
+    let member = facts.observed.members.get(&number)?;
+    if facts.voters.len() > 1 && facts.is_leader(number) {
+        return Some(transfer_leadership(facts, number, member).unwrap_or(Step::Wait));
+    }
+    defragment_step(number, member)
+}
+
+/// The voters that respond, the leader last. Learners refuse to be defragmented.
+fn responding_voters<'a>(facts: &Facts<'a>) -> Vec<(i64, &'a StatusReport)> {
+    let all = facts.observed.members.iter();
+    let mut responding: Vec<_> = all
+        .filter_map(|(number, member)| {
+            let response = member.response.as_ref()?.as_ref().ok()?;
+            facts.is_voter(*number).then_some((*number, response))
+        })
+        .collect();
+    responding.sort_by_key(|(number, _)| (facts.is_leader(*number), Reverse(*number)));
+    responding
+}

@@ -1,0 +1,192 @@
+//! Stopped members: all members of a hibernated cluster, and those that the fence annotation names. Their StatefulSets
+//! are scaled to zero. They keep their PVCs, bootstrap records and etcd membership, so they resume as the same members.
+
+use crate::message::ConditionReason;
+use crate::message::Reason;
+use crate::safety::allows;
+use crds::EtcdClusterStatus;
+
+use crate::{
+    facts::{
+        Facts,
+        members::{live_stateful_set, unneeded_leaving_member},
+        quorum,
+    },
+    observed::member::ObservedMember,
+    step::{
+        Step,
+        leadership::transfer_leadership,
+        members::{remove_from_service, start_member, stop_member},
+        verdict::Verdict,
+    },
+};
+
+/// The next step for members that are to be stopped or started.
+pub(crate) fn stop_or_start_members(
+    facts: &Facts<'_>,
+    status: &mut EtcdClusterStatus,
+) -> Option<Verdict> {
+    resume_members(facts, status)
+        .or_else(|| hibernate(facts, status))
+        .or_else(|| stop_fenced_member(facts))
+}
+
+fn stop_verdict(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> Option<Verdict> {
+    let step = stop_member(number, member)?;
+    let name = facts.observed.names.member(number);
+    Some(Verdict::working(
+        step,
+        Reason::Stopping,
+        format!("{name}: stopping it"),
+    ))
+}
+
+fn start_verdict(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> Option<Verdict> {
+    let step = start_member(number, member)?;
+    let name = facts.observed.names.member(number);
+    Some(Verdict::working(
+        step,
+        Reason::Resuming,
+        format!("{name}: starting it"),
+    ))
+}
+
+/// Starts the next stopped member that may run. Earlier ones are not waited for, so that a quorum returns soon.
+///
+/// A member that is removed, or is leaving and not needed for the quorum, stays stopped until its operation finishes.
+/// Only as many fenced members stay stopped as the quorum can spare.
+fn resume_members(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Verdict> {
+    let leaving = unneeded_leaving_member(facts, status);
+    let needed = fenced_but_needed(facts);
+    let may_run = |number| {
+        let stays_stopped = facts.observed.should_stop(number) && !needed.contains(&number);
+        Some(number) != leaving && !facts.is_removed(number) && !stays_stopped
+    };
+    let mut members = facts
+        .observed
+        .members
+        .iter()
+        .filter(|(number, _)| may_run(**number));
+    members.find_map(|(number, member)| start_verdict(facts, *number, member))
+}
+
+/// Stopped fenced members that the quorum needs. The operator never stops such a member for a fence, but it can be
+/// stopped together with all others, or get a recreated StatefulSet that is scaled to zero.
+fn fenced_but_needed(facts: &Facts<'_>) -> Vec<i64> {
+    if facts.observed.has_quorum() || facts.observed.spec.hibernated {
+        return Vec::new();
+    }
+    let established = facts.members_with_run_record();
+    let tolerated_failures = established.len().saturating_sub(quorum(established.len()));
+    let is_fenced_and_stopped = |number: &i64| {
+        let set = facts
+            .observed
+            .members
+            .get(number)
+            .and_then(live_stateful_set);
+        facts.observed.fenced.contains(number) && set.is_some_and(|set| set.stopped)
+    };
+    established
+        .into_iter()
+        .filter(is_fenced_and_stopped)
+        .skip(tolerated_failures)
+        .collect()
+}
+
+/// Stops the next member of a hibernating cluster, without waiting for earlier ones. The current operation may finish
+/// first. If it is overdue it is dropped, and is planned again when the members resume.
+fn hibernate(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
+    let observed = facts.observed;
+    if !observed.should_hibernate() {
+        return None;
+    }
+    let has_hibernation_begun = observed
+        .members
+        .values()
+        .filter_map(live_stateful_set)
+        .any(|set| set.stopped);
+    let operation = status.operation.as_ref();
+    let awaits_operation = operation.is_some_and(|operation| observed.now < operation.deadline.0);
+    if awaits_operation && !has_hibernation_begun {
+        return None;
+    }
+    status.operation = None;
+    let mut members = observed.members.iter();
+    let stop = members.find_map(|(number, member)| stop_verdict(facts, *number, member));
+    Some(stop.unwrap_or(Verdict::without_reason(Step::Rest)))
+}
+
+/// Whether this member can be stopped while the others go on serving.
+fn may_stop(facts: &Facts<'_>, number: i64) -> bool {
+    let is_learner = facts
+        .member_list_entry(number)
+        .is_some_and(|member| member.learner);
+    let stop = facts
+        .observed
+        .members
+        .get(&number)
+        .and_then(|member| stop_member(number, member));
+    let keeps_quorum =
+        is_learner || (facts.observed.has_quorum() && facts.keeps_quorum_without(number));
+    keeps_quorum && stop.is_none_or(|step| allows(facts, &step))
+}
+
+/// Whether a member is stopped, or about to be, because it is fenced.
+pub(crate) fn is_fenced(facts: &Facts<'_>, number: i64) -> bool {
+    let set = facts
+        .observed
+        .members
+        .get(&number)
+        .and_then(live_stateful_set);
+    let stopped = set.is_some_and(|set| set.stopped);
+    facts.observed.fenced.contains(&number) && (stopped || may_stop(facts, number))
+}
+
+/// Fenced members that are not stopped yet, each with the verdict that stops it.
+fn unstopped_fenced_members<'a>(
+    facts: &'a Facts<'_>,
+) -> impl Iterator<Item = (i64, &'a ObservedMember, Verdict)> {
+    facts.observed.fenced.iter().filter_map(|number| {
+        let member = facts.observed.members.get(number)?;
+        let stop = stop_verdict(facts, *number, member)?;
+        Some((*number, member, stop))
+    })
+}
+
+/// Stops a fenced member, if the others keep a quorum without it.
+fn stop_fenced_member(facts: &Facts<'_>) -> Option<Verdict> {
+    let mut stoppable =
+        unstopped_fenced_members(facts).filter(|(number, ..)| may_stop(facts, *number));
+    let (number, member, stop) = stoppable.next()?;
+    let name = facts.observed.names.member(number);
+    if let Some(step) = remove_from_service(number, member) {
+        let message = format!("{name}: removing it from the client Service before it is stopped");
+        return Some(Verdict::working(step, Reason::Stopping, message));
+    }
+    if facts.is_leader(number) {
+        let message = format!("{name}: transferring leadership before it is stopped");
+        let transfer = transfer_leadership(facts, number, member);
+        return Some(Verdict::working(
+            transfer.unwrap_or(Step::Wait),
+            Reason::Stopping,
+            message,
+        ));
+    }
+    Some(stop)
+}
+
+/// Reports a fenced member that keeps running because the quorum needs it. An operation may yet change that.
+pub(crate) fn refused_fence(facts: &Facts<'_>) -> Option<ConditionReason> {
+    if !facts.observed.has_quorum() || facts.observed.status.operation.is_some() {
+        return None;
+    }
+    let (number, ..) =
+        unstopped_fenced_members(facts).find(|(number, ..)| !may_stop(facts, *number))?;
+    let name = facts.observed.names.member(number);
+    let message = format!(
+        "the annotation cairn.dev/fence would stop member {name}, but the others have no quorum without it, so it \
+         keeps running. Remove the annotation, or wait until enough others are healthy. spec.hibernated stops all \
+         members"
+    );
+    Some(ConditionReason::new(Reason::FenceRefused, message))
+}

@@ -1,0 +1,195 @@
+//! Restarts the next outdated member with the current spec.
+
+use crate::message::Reason;
+use crds::{
+    EtcdClusterStatus,
+    status::{Operation, OperationType},
+};
+
+use crate::{
+    facts::{
+        Facts, members::are_all_ready, pods::is_blocked_by_anti_affinity, sites::standby_members,
+        updates::needs_update,
+    },
+    members::problems::invalid_flags,
+    observed::member::ObservedStatefulSet,
+    rollout::state::{UpdateState, is_ready_and_caught_up, is_stuck, update_state},
+    step::{
+        PodStep, SetStep, Step,
+        leadership::transfer_leadership,
+        operation::{begin_operation, new_operation},
+        verdict::Verdict,
+    },
+};
+
+/// Reports a rolling update that is halted, or that waits although all members are ready.
+pub(crate) fn await_update(facts: &Facts<'_>) -> Option<Verdict> {
+    match update_state(facts) {
+        UpdateState::Halted(cause) => {
+            // Refused flags are the more specific explanation.
+            let cause = invalid_flags(facts).unwrap_or(cause);
+            Some(Verdict::stalled(cause.reason, cause.message))
+        }
+        UpdateState::Waits(cause) if are_all_ready(facts) => {
+            Some(Verdict::working(Step::Wait, cause.reason, cause.message))
+        }
+        _ => None,
+    }
+}
+
+/// The step that updates a member's StatefulSet to the current spec.
+pub(crate) fn update_stateful_set(member: i64, set: &ObservedStatefulSet) -> Step {
+    Step::Set(SetStep::ReplaceSet {
+        member,
+        set: set.preconditions.clone(),
+    })
+}
+
+/// Begins to restart the next outdated member.
+pub(crate) fn update_member(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
+    let UpdateState::Next(number) = update_state(facts) else {
+        return None;
+    };
+    let operation = new_operation(facts.observed, OperationType::Roll, number, None);
+    begin_operation(status, &operation);
+    let verdict = restart_member(facts, &operation);
+    if verdict.is_none() {
+        status.operation = None;
+    }
+    verdict
+}
+
+/// Updates members early if their pods have a required anti-affinity that the spec no longer has, and it blocks another
+/// pod. This avoids a deadlock: an operation waits for that pod, and an ordinary update waits for the operation.
+pub(crate) fn update_to_lift_anti_affinity(
+    facts: &Facts<'_>,
+    status: &mut EtcdClusterStatus,
+) -> Option<Verdict> {
+    let operation = status.operation.as_ref();
+    let is_rolling = operation.is_some_and(|operation| operation.r#type == OperationType::Roll);
+    let is_anti_affinity_required = facts.observed.spec.pod.has_required_anti_affinity();
+    let mut members = facts.observed.members.keys();
+    if is_rolling
+        || is_anti_affinity_required
+        || !members.any(|number| is_blocked_by_anti_affinity(facts, *number))
+    {
+        return None;
+    }
+    update_member(facts, status)
+}
+
+/// Whether a restart is still needed. It is cancelled when this member or another one needs a repair.
+pub(crate) fn is_restart_needed(facts: &Facts<'_>, number: i64) -> bool {
+    let is_no_longer_voter = facts.observed.has_quorum() && !facts.is_voter(number);
+    if is_no_longer_voter || facts.has_corrupt_alarm() {
+        return false;
+    }
+    let Some(member) = facts.observed.members.get(&number) else {
+        return false;
+    };
+    if member.stateful_set.as_ref().is_some_and(|set| set.stopped) {
+        return false;
+    }
+    // The StatefulSet can be outdated while the pod is not, if a spec change was reverted.
+    let set_template = member.stateful_set.as_ref().map(|set| &set.template);
+    let pod = member.pod.as_ref().filter(|pod| !pod.deleting);
+    let mut templates = set_template.into_iter().chain(pod.map(|pod| &pod.template));
+    if templates.any(|template| needs_update(facts, template)) {
+        matches!(update_state(facts), UpdateState::Next(_))
+    } else {
+        // The member has restarted. The operation waits for it to become healthy, unless it is stuck.
+        !is_stuck(facts, number, member)
+    }
+}
+
+/// The next step of a member's restart; `None` when it is healthy again.
+pub(crate) fn restart_member(facts: &Facts<'_>, operation: &Operation) -> Option<Verdict> {
+    let number = operation.member;
+    let observed_member = facts.observed.members.get(&number)?;
+    let member = facts.observed.names.member(number);
+    let working = |step, message: &str| {
+        Some(Verdict::working(
+            step,
+            Reason::Updating,
+            format!("{member}: {message}"),
+        ))
+    };
+
+    // Update the StatefulSet first, so that the next pod has the current spec however this one ends. Skip that if the
+    // templates differ only by changes of a newer operator.
+    let set = observed_member.stateful_set.as_ref()?;
+    let pod = observed_member.pod.as_ref().filter(|pod| !pod.deleting);
+    let mut templates = pod
+        .map(|pod| &pod.template)
+        .into_iter()
+        .chain([&set.template]);
+    if set.template != facts.observed.template
+        && templates.any(|template| needs_update(facts, template))
+    {
+        return working(update_stateful_set(number, set), "updating its StatefulSet");
+    }
+
+    let Some(pod) = pod else {
+        return working(Step::Wait, "waiting for its new pod");
+    };
+    if !needs_update(facts, &pod.template) {
+        return if is_ready_and_caught_up(facts, number) {
+            None
+        } else {
+            working(Step::Wait, "waiting until it runs again and has caught up")
+        };
+    }
+
+    if facts.is_leader(number) && facts.voters.len() > 1 {
+        return match transfer_leadership(facts, number, observed_member) {
+            Some(step) => working(step, "transferring leadership"),
+            None => working(Step::Wait, "waiting for a member that can become leader"),
+        };
+    }
+    let step = Step::Pod(PodStep::EvictPod {
+        member: number,
+        pod: pod.preconditions.clone(),
+    });
+    working(step, "evicting its pod to restart it")
+}
+
+/// Restarts the member that is next in a rolling update. It has no leadership to transfer.
+pub(crate) fn update_standby(facts: &Facts<'_>, do_all_follow: bool) -> Option<Verdict> {
+    let number = match update_state(facts) {
+        UpdateState::Next(number) => number,
+
+        UpdateState::Waits(cause) if do_all_follow => {
+            return Some(Verdict::working(Step::Wait, cause.reason, cause.message));
+        }
+        _ => return await_update(facts),
+    };
+    let member = facts.observed.members.get(&number)?;
+    let (set, pod) = (
+        member.stateful_set.as_ref()?,
+        member.pod.as_ref()?.preconditions.clone(),
+    );
+    // Members without a copy are not ready, so the budget could refuse the update that lets them find the primary.
+    let are_all_ready =
+        standby_members(facts).all(|(_, other)| other.pod.as_ref().is_some_and(|pod| pod.ready));
+    let step = if needs_update(facts, &set.template) {
+        update_stateful_set(number, set)
+    } else if are_all_ready {
+        Step::Pod(PodStep::EvictPod {
+            member: number,
+            pod,
+        })
+    } else {
+        Step::Pod(PodStep::DeletePod {
+            member: number,
+            pod,
+        })
+    };
+    Some(Verdict::working(
+        step,
+        Reason::Updating,
+        format!(
+            "{}: restarting it with the current spec",
+            facts.observed.names.member(number)
+        ),
+    ))
+}
