@@ -131,7 +131,7 @@ async fn revoked_member_is_not_dialed() {
     for server in &servers[..2] {
         wait_for_log(server, "reloaded TLS files").await;
     }
-    // Existing connections stay open, so force new ones.
+    // Connections that a and b have dialed stay open, so force new ones.
     servers[2].kill();
     servers[2].relaunch();
     let rejected = "rejected connection on peer endpoint";
@@ -155,6 +155,71 @@ async fn revoked_member_is_not_dialed() {
         retry_until_ok("put", async || put(&client, url, "without c").await).await;
     }
     assert!(!servers[2].is_ready(), "{}", servers[2].log());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn open_connections_end_with_the_trust_in_their_certificate() {
+    use proto::etcdserverpb::{WatchRequest, watch_client::WatchClient};
+
+    let pki = Pki::new();
+    let leaked_ca = Authority::new("leaked");
+    let crl = pki.path().join("crl");
+    replace(&crl, &pki.ca.revoke(&[]));
+    replace(
+        &pki.bundle,
+        format!("{}{}", leaked_ca.pem(), pki.ca.pem()).as_bytes(),
+    );
+    let mut flags = pki.mutual_tls_flags(&pki.certificate("m"));
+    flags.push(file_flag("client-crl-file", &crl));
+    let server = start_single_member(&Member::new(Kind::Cairn, "m").with_tls(flags), pki.path());
+
+    // A watch never ends by itself, and is not opened again, so it shows that its connection lives.
+    let open_watch = async |ca: &Authority, serial: u64| {
+        let spec = CertificateSpec {
+            serial,
+            ..CertificateSpec::default()
+        };
+        let client = Client {
+            ca: pki.bundle.clone(),
+            identity: Some(ca.issue(pki.path(), &format!("client-{serial}"), &spec)),
+        };
+        let create = proto::etcdserverpb::WatchCreateRequest {
+            key: "k".into(),
+            ..Default::default()
+        };
+        let request = WatchRequest {
+            request_union: Some(
+                proto::etcdserverpb::watch_request::RequestUnion::CreateRequest(create),
+            ),
+        };
+        let requests =
+            tokio_stream::StreamExt::chain(tokio_stream::once(request), tokio_stream::pending());
+        let mut watches = WatchClient::new(channel(&client, server.url()));
+        let mut watch = watches.watch(requests).await.unwrap().into_inner();
+        assert!(watch.message().await.unwrap().unwrap().created);
+        (client, watch)
+    };
+    let (trusted, mut stays) = open_watch(&pki.ca, 21).await;
+    let (_, mut revoked) = open_watch(&pki.ca, 22).await;
+    let (_, mut leaked) = open_watch(&leaked_ca, 23).await;
+
+    replace(&crl, &pki.ca.revoke(&[22]));
+    tokio::time::timeout(TIMEOUT, revoked.message())
+        .await
+        .unwrap()
+        .unwrap_err();
+    put(&trusted, server.url(), "k").await.unwrap();
+    for watch in [&mut stays, &mut leaked] {
+        assert_eq!(watch.message().await.unwrap().unwrap().events.len(), 1);
+    }
+
+    replace(&pki.bundle, pki.ca.pem().as_bytes());
+    tokio::time::timeout(TIMEOUT, leaked.message())
+        .await
+        .unwrap()
+        .unwrap_err();
+    put(&trusted, server.url(), "k").await.unwrap();
+    assert_eq!(stays.message().await.unwrap().unwrap().events.len(), 1);
 }
 
 /// A proxy has one revocation list, and checks members against it too.

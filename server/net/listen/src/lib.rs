@@ -17,6 +17,7 @@ mod service;
 mod socket;
 
 use std::{
+    future::pending,
     net::SocketAddr,
     sync::{
         Arc, LazyLock,
@@ -212,6 +213,10 @@ impl Listener {
 
     async fn serve(&self, stream: RawSocket, mut service: Service) {
         let mut stop = self.stop.clone();
+        let trust = match &self.tls_mode {
+            TlsMode::Plain => None,
+            TlsMode::Tls(acceptor) | TlsMode::Both(acceptor) => acceptor.watch_trust(),
+        };
         let opened = tokio::select! {
             biased;
             // Box the future, so that the handshake's state is freed afterwards instead of enlarging the task.
@@ -232,6 +237,27 @@ impl Listener {
             _ => None,
         };
 
+        let withdrawn = match (&stream, trust) {
+            (Either::Right(stream), Some(trust)) => trust.until_withdrawn(stream),
+            _ => None,
+        };
+        let cut_off = withdrawn
+            .map(|withdrawn| stop_when_withdrawn(withdrawn, &mut stop, service.remote_end.remote));
+        tokio::select! {
+            biased;
+            () = self.serve_http(stream, first_bytes, service, stop) => {}
+            () = async { if let Some(cut_off) = cut_off { _ = cut_off.await } else { pending().await } } => {}
+        }
+    }
+
+    async fn serve_http(
+        &self,
+        stream: Stream,
+        first_bytes: Bytes,
+        service: Service,
+        mut stop: watch::Receiver<bool>,
+    ) {
+        let uses_tls = service.remote_end.secured;
         let result = if first_bytes == PREFACE {
             if let Some(delay) = service
                 .visit
@@ -297,6 +323,28 @@ impl Listener {
             }
         }
     }
+}
+
+/// Gives a connection its own `stop` signal, which also turns true when the client is no longer trusted. Open requests
+/// may then finish as at a shutdown. The task ends when the connection must be cut.
+fn stop_when_withdrawn(
+    withdrawn: impl Future<Output = String> + Send + 'static,
+    stop: &mut watch::Receiver<bool>,
+    remote: Option<SocketAddr>,
+) -> AbortOnDropHandle<()> {
+    let (stop_connection, own_stop) = watch::channel(false);
+    let mut server_stop = std::mem::replace(stop, own_stop);
+    AbortOnDropHandle::new(tokio::spawn(async move {
+        tokio::select! {
+            () = wait_for_stop(&mut server_stop) => {}
+            error = withdrawn => {
+                let remote = remote.map(|remote| remote.to_string());
+                warn!("remote-addr" = remote, error, "closing a connection whose certificate is no longer trusted");
+            }
+        }
+        stop_connection.send_replace(true);
+        tokio::time::sleep(DRAIN_TIMEOUT).await;
+    }))
 }
 
 /// Reads until the input either is the whole HTTP/2 preface or differs from it. Returns the bytes that were read.

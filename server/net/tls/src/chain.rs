@@ -136,6 +136,11 @@ impl Pool {
         &self.all
     }
 
+    /// Whether it has every certificate of `other`.
+    pub fn includes(&self, other: &Self) -> bool {
+        self.encodings.is_superset(&other.encodings)
+    }
+
     /// The certificates whose subject is this certificate's issuer. A renewed CA often keeps its name and changes its
     /// key, so those with a matching key identifier come first.
     fn issuers_of(&self, certificate: &X509) -> Vec<&X509> {

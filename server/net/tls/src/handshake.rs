@@ -12,7 +12,7 @@ use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
 use x509::X509;
 
 use crate::{
-    Tls, addresses,
+    Tls, TrustWatch, addresses,
     go_errors::{BoxError, capture_rejection, is_unexpected_eof},
 };
 
@@ -160,6 +160,11 @@ impl Acceptor {
             leaf.common_name().unwrap_or_default(),
             ca.unwrap_or_default(),
         ))
+    }
+
+    /// Begins to watch the trust in the next connection. `None` if clients present no certificates.
+    pub fn watch_trust(&self) -> Option<TrustWatch> {
+        self.tls.watch_trust()
     }
 
     /// Sets another handshake timeout.

@@ -23,6 +23,7 @@ mod files;
 mod go_errors;
 mod handshake;
 mod memory;
+mod recheck;
 mod reload;
 // The kubectl plugin uses this crate on Windows too, where a key file cannot get its mode.
 #[cfg(unix)]
@@ -38,6 +39,7 @@ pub use error::Error;
 pub use go_errors::with_go_errors;
 pub use handshake::{Acceptor, Reason, Rejected};
 pub use memory::{check, check_client, client_config};
+pub use recheck::TrustWatch;
 pub use reload::{Tls, TlsState};
 pub use rustls::ClientConfig;
 pub use rustls_pki_types::ServerName;

@@ -11,10 +11,11 @@ use rustls::{
     ClientConfig, ServerConfig, client::Resumption, crypto::CryptoProvider,
     server::NoServerSessionStorage, sign::SingleCertAndKey,
 };
+use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::{
-    Error, Options,
+    Error, Options, TrustWatch,
     files::{self, Anchors, Digest256, Identity, RevocationLists, Source, digest},
     suites,
     trust::{ClientVerifier, ServerVerifier},
@@ -27,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 static SYSTEM_ANCHORS: LazyLock<Result<Arc<Anchors>, Error>> =
     LazyLock::new(|| files::system_anchors().map(Arc::new));
 
-/// The current TLS configuration for either client or peer traffic. A reload does not affect open connections.
+/// The current TLS configuration for either client or peer traffic.
 #[derive(Debug)]
 pub struct Tls {
     name: &'static str,
@@ -35,6 +36,8 @@ pub struct Tls {
     provider: Arc<CryptoProvider>,
     files_in_use: Mutex<LoadedFiles>,
     configs: ArcSwap<Configs>,
+    /// The verifier in `configs`, for the connections that are open.
+    verifier: watch::Sender<Option<Arc<ClientVerifier>>>,
     /// The state for metrics. It is kept outside of `files_in_use`, because that stays locked while files are read.
     state: ArcSwap<TlsState>,
 }
@@ -43,6 +46,8 @@ pub struct Tls {
 #[derive(Debug)]
 struct Configs {
     server: Option<Arc<ServerConfig>>,
+    /// The part of `server` that verifies clients.
+    verifier: Option<Arc<ClientVerifier>>,
     /// `None` until the first outgoing connection if no CA bundle is configured: the system's CAs are loaded lazily.
     client: Option<Arc<ClientConfig>>,
 }
@@ -147,6 +152,7 @@ impl Tls {
             options,
             provider,
             files_in_use: Mutex::new(files_in_use),
+            verifier: watch::Sender::new(configs.verifier.clone()),
             configs: ArcSwap::from_pointee(configs),
             state: ArcSwap::from_pointee(state),
         }))
@@ -155,6 +161,10 @@ impl Tls {
     /// The configuration for listeners; `None` without a certificate.
     pub(crate) fn server_config(&self) -> Option<Arc<ServerConfig>> {
         self.configs.load().server.clone()
+    }
+
+    pub(crate) fn watch_trust(&self) -> Option<TrustWatch> {
+        TrustWatch::new(self.verifier.subscribe())
     }
 
     /// The configuration for outgoing connections.
@@ -205,7 +215,10 @@ impl Tls {
     }
 
     fn install_reloaded(&self, files_in_use: &mut LoadedFiles, configs: Configs) {
+        // In this order, a handshake that still has the old configuration has subscribed before the new verifier.
+        let verifier = configs.verifier.clone();
         self.configs.store(Arc::new(configs));
+        self.verifier.send_replace(verifier);
         files_in_use.reloads += 1;
         let state = files_in_use.status(self.name);
         info!(
@@ -312,12 +325,16 @@ impl LoadedFiles {
 
     /// Builds the server and client configurations from the loaded files.
     fn build(&self, options: &Options, provider: &Arc<CryptoProvider>) -> Result<Configs, Error> {
-        let server = match &self.server_identity {
-            Some(identity) => {
-                Some(self.build_server_config(options, provider, &identity.parsed)?)
-            }
-            None => None,
-        };
+        let (mut server, mut verifier) = (None, None);
+        if let Some(identity) = &self.server_identity {
+            verifier = self.build_client_verifier(options, provider)?;
+            server = Some(Self::build_server_config(
+                options,
+                provider,
+                &identity.parsed,
+                verifier.clone(),
+            )?);
+        }
 
         let anchors = if options.insecure_skip_verify {
             // `None` disables verification: the members use self-signed certificates, and TLS only encrypts.
@@ -330,6 +347,7 @@ impl LoadedFiles {
             // Build the client configuration lazily, so that the system's CAs are loaded only if they are needed.
             return Ok(Configs {
                 server,
+                verifier,
                 client: None,
             });
         };
@@ -341,34 +359,46 @@ impl LoadedFiles {
         let client = build_client_config(options, provider, anchors, self.crls(), identity)?;
         Ok(Configs {
             server,
+            verifier,
             client: Some(client),
         })
     }
 
-    /// The listeners' configuration. It requires client certificates with `client_cert_auth` or a configured CA bundle.
-    fn build_server_config(
+    /// Listeners require client certificates with `client_cert_auth` or a configured CA bundle.
+    fn build_client_verifier(
         &self,
+        options: &Options,
+        provider: &CryptoProvider,
+    ) -> Result<Option<Arc<ClientVerifier>>, Error> {
+        if !options.client_cert_auth && options.trusted_ca.is_none() {
+            return Ok(None);
+        }
+        let anchors = match self.anchors() {
+            Some(anchors) => anchors,
+            None => SYSTEM_ANCHORS.clone()?,
+        };
+        Ok(Some(Arc::new(ClientVerifier {
+            is_optional: options.client_cert_optional,
+            anchors,
+            revoked: self.crls(),
+            allowed: options.allowed.clone(),
+            algorithms: provider.signature_verification_algorithms,
+        })))
+    }
+
+    /// The listeners' configuration.
+    fn build_server_config(
         options: &Options,
         provider: &Arc<CryptoProvider>,
         identity: &Identity,
+        verifier: Option<Arc<ClientVerifier>>,
     ) -> Result<Arc<ServerConfig>, Error> {
         let builder = ServerConfig::builder_with_provider(Arc::clone(provider))
             .with_protocol_versions(&suites::versions(options))
             .map_err(|error| Error::Settings(error.to_string()))?;
-        let builder = if options.client_cert_auth || options.trusted_ca.is_some() {
-            let anchors = match self.anchors() {
-                Some(anchors) => anchors,
-                None => SYSTEM_ANCHORS.clone()?,
-            };
-            builder.with_client_cert_verifier(Arc::new(ClientVerifier {
-                is_optional: options.client_cert_optional,
-                anchors,
-                revoked: self.crls(),
-                allowed: options.allowed.clone(),
-                algorithms: provider.signature_verification_algorithms,
-            }))
-        } else {
-            builder.with_no_client_auth()
+        let builder = match verifier {
+            Some(verifier) => builder.with_client_cert_verifier(verifier),
+            None => builder.with_no_client_auth(),
         };
         let resolver = SingleCertAndKey::from(Arc::clone(&identity.key));
         let mut config = builder.with_cert_resolver(Arc::new(resolver));

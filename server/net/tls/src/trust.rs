@@ -224,7 +224,24 @@ impl ClientVerifier {
         verification.check_leaf(&peer.leaf)?;
         verification.build_trusted_chain(&peer.leaf)?;
         check_allowed(&self.allowed, &peer.leaf)?;
+        self.check_serials(&peer)
+    }
+
+    /// The part of [`Self::verify`] that needs no cryptography.
+    pub fn check_revocation(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+    ) -> Result<(), Rejection> {
+        match self.revoked {
+            Some(_) => self.check_serials(&PeerChain::read(leaf, intermediates)?),
+            None => Ok(()),
+        }
+    }
+
+    fn check_serials(&self, peer: &PeerChain) -> Result<(), Rejection> {
         // As in etcd, look up every presented certificate in the revocation lists, regardless of its issuer.
+
         let mut presented = std::iter::once(&peer.leaf).chain(peer.intermediates.all());
         let Some(crls) = &self.revoked else {
             return Ok(());
