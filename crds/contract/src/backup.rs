@@ -9,6 +9,50 @@ use serde::{Deserialize, Serialize};
 /// The prefix of the error of `cairn backup list` if, and only if, nothing was ever written to that location. The
 /// operator starts an empty cluster after this error. Older versions print it too, so it must never change.
 pub const NO_ARCHIVE: &str = "Error: there is no archive in ";
+/// The environment variable with the [`Writer`], as JSON. It is no flag, because older servers would refuse that.
+pub const WRITER_VARIABLE: &str = "CAIRN_ARCHIVE_WRITER";
+/// The annotation of an EtcdCluster that sets [`Writer::takes_over`].
+pub const TAKE_ARCHIVE: &str = "cairn.dev/take-archive";
+
+/// The EtcdCluster for which a pod writes to an archive.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Writer {
+    /// Its namespace and name, as `prod/db`.
+    pub name: String,
+    /// Its UID.
+    pub uid: String,
+    /// Whether it is one of two sites. Those may share an archive, because only the primary writes.
+    pub is_site: bool,
+    /// The token, from a refusal, with which a user takes the archive from its owner.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub takes_over: Option<String>,
+}
+
+/// The failures of a task that the operator treats in a way of their own. Released servers tell them only in words.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TaskFailure {
+    /// See [`NO_ARCHIVE`].
+    NoArchive,
+    /// The server is too old for the command.
+    UnknownCommand,
+    /// The plan of an undo was reverted, and cannot be resumed.
+    PlanReverted,
+}
+
+impl TaskFailure {
+    /// Recognizes the failure in a task's error.
+    pub fn of(error: &str) -> Option<Self> {
+        [
+            (NO_ARCHIVE, Self::NoArchive),
+            ("not a valid flag or command", Self::UnknownCommand),
+            ("and then reverted", Self::PlanReverted),
+        ]
+        .into_iter()
+        .find_map(|(words, failure)| error.contains(words).then_some(failure))
+    }
+}
+
 /// Where the archiver serves its [`Report`].
 pub const REPORT_PATH: &str = "/status";
 /// Maximum number of bases in a [`Report`].
@@ -60,6 +104,8 @@ pub struct Gap {
 /// What can be wrong with a backup, the most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
+    /// Another cluster owns the archive, so nothing is written to it.
+    ArchiveNotOwned,
     /// The bucket or directory that holds the archive refuses writes, or does not answer.
     StoreFailing,
     /// Objects that the archiver wrote are gone, and the archive has no backup of its history.
@@ -88,7 +134,8 @@ pub enum Reason {
 
 impl Reason {
     /// All reasons that this version knows.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
+        Self::ArchiveNotOwned,
         Self::StoreFailing,
         Self::ArchiveLost,
         Self::ClusterUnreachable,
@@ -106,6 +153,7 @@ impl Reason {
     /// Its name in reports, in metrics and in the condition `BackupHealthy`.
     pub fn name(self) -> &'static str {
         match self {
+            Self::ArchiveNotOwned => "ArchiveNotOwned",
             Self::StoreFailing => "StoreFailing",
             Self::ArchiveLost => "ArchiveLost",
             Self::ClusterUnreachable => "ClusterUnreachable",

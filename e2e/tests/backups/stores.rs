@@ -164,7 +164,7 @@ pub(super) fn read_request(reader: &mut impl BufRead) -> io::Result<(String, Vec
 }
 
 /// Starts an archiver, and returns it with the port of its status and metrics pages.
-fn start_archiver_with_status_port(
+pub(super) fn start_archiver_with_status_port(
     store: &Store,
     server: &Server,
     folder: &Path,

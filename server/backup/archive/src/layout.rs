@@ -10,6 +10,7 @@
 //! v1/<history>/damaged/<mark>
 //! v1/sites/<cluster>.heartbeats/<number>.json
 //! v1/sites/<cluster>.successor.json
+//! v1/sites/owner-<number>.json
 //! ```
 //!
 //! Encrypted objects end in `.enc`. `docs/reference/archive.md` describes the objects.

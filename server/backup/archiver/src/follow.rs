@@ -330,6 +330,7 @@ async fn find_history(
             history::Error::Archive(error) if error.is_transient() => Reason::StoreFailing,
             // This error is permanent, but is reported and retried: an exit would show only as a crash loop.
             history::Error::Archive(archive::Error::Unencrypted(_)) => Reason::StoreFailing,
+            history::Error::NotOwned(_) => Reason::ArchiveNotOwned,
             history::Error::Members(FollowError::Failed(_) | FollowError::Truncated) => {
                 Reason::ClusterUnreachable
             }
@@ -340,6 +341,7 @@ async fn find_history(
         sleep(backoff(failures, MAX_BACKOFF)).await;
     };
     status.clear(Reason::StoreFailing);
+    status.clear(Reason::ArchiveNotOwned);
     Ok(resumed)
 }
 

@@ -8,7 +8,10 @@ use state::journal::position;
 use succession::history::may_replace;
 use tracing::{info, warn};
 
-use super::now;
+use super::{
+    now,
+    owner::{self, Ownership},
+};
 
 /// Maximum number of histories that are compared with a cluster, the newest first.
 const MAX_COMPARED_HISTORIES: usize = 16;
@@ -65,11 +68,28 @@ pub(super) enum Error {
     Archive(#[from] archive::Error),
     #[error("could not follow the cluster: {0}")]
     Members(#[from] FollowError),
+    #[error(transparent)]
+    NotOwned(owner::Error),
+}
+
+impl From<owner::Error> for Error {
+    fn from(error: owner::Error) -> Self {
+        match error {
+            owner::Error::Archive(error) => Self::Archive(error),
+            refusal => Self::NotOwned(refusal),
+        }
+    }
 }
 
 /// Finds the history whose last entry is in the cluster's log, and opens the journal there.
 pub(super) async fn find(archive: &Archive, members: &Members) -> Result<ResumedHistory, Error> {
     archive.check_encryption().await?;
+    // Every writer passes here before its first write. A cluster that does not run takes no archive.
+    if let Some(mut ownership) = Ownership::from_environment(archive)? {
+        members.open_journal(None).await?;
+        ownership.acquire().await?;
+    }
+
     let mut live_journal = members.open_journal(None).await?;
     let cluster_id = format!("{:x}", live_journal.opened.cluster_id);
 

@@ -12,21 +12,24 @@
 //! Writing: `run.rs` is the archiver. In it `follow.rs` archives the journal with the times that `clocks.rs` chooses,
 //! and `maintenance.rs` takes, verifies and deletes bases. `survey.rs` and `scrub.rs` check what the archive still has,
 //! and `status.rs` reports on all of them. `history.rs` finds the cluster's history, and `base.rs` takes a database.
-//! `site.rs` is the link to a standby.
+//! `owner.rs` keeps other clusters out of the archive, and `site.rs` is the link to a standby.
 //!
 //! Reading: `newest.rs` chooses a history, `moment.rs` finds the objects for a moment, and `replay.rs` builds its
 //! state, for `restore.rs`, `verify.rs`, `log.rs`, and `source.rs`, through which the crate `inspect` reads it.
+//! `import.rs` restores a snapshot in place of an archive.
 
 mod base;
 mod check;
 mod clocks;
 mod follow;
 mod history;
+mod import;
 mod list;
 mod log;
 mod maintenance;
 mod moment;
 mod newest;
+mod owner;
 mod pending;
 mod progress;
 mod replay;
@@ -192,8 +195,21 @@ async fn run(backup: &Backup) -> anyhow::Result<()> {
                 None => {
                     let folder = backup.scratch_dir.as_deref().unwrap_or(output.folder());
                     let scratch = ScratchDir::new(folder.to_owned())?;
-                    let archive = open_existing().await?;
-                    restore::restore(&archive, settings, target, output.clone(), &scratch).await?
+                    match &settings.stdin_sha256 {
+                        Some(sha256) => {
+                            import::import(sha256.clone(), output.clone(), scratch).await?
+                        }
+                        None => {
+                            restore::restore(
+                                &open_existing().await?,
+                                settings,
+                                target,
+                                output.clone(),
+                                &scratch,
+                            )
+                            .await?
+                        }
+                    }
                 }
             };
             print_result(backup, &restored, &output.describe(&restored))

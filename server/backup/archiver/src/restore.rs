@@ -24,7 +24,7 @@ use super::{
 
 /// A restored cluster starts this far above the newest archived revision. Clients may have seen revisions that were
 /// never archived.
-const REVISION_MARGIN: u64 = 1_000_000_000;
+pub(super) const REVISION_MARGIN: u64 = 1_000_000_000;
 /// When the operator runs a restore, this file in the data directory keeps the result in case the pod runs again.
 const RESULT_FILE: &str = "cairn-restored.json";
 
@@ -246,7 +246,7 @@ fn announce(source: &RestoreSource) {
 }
 
 /// Writes `rows` as a snapshot or a data directory. Returns `restored`, with the new cluster ID for a data directory.
-fn write_output(
+pub(super) fn write_output(
     rows: &impl Rows,
     output: &Output,
     mut restored: Restored,

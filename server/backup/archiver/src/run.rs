@@ -5,6 +5,7 @@ use std::time::Duration;
 use archive::Archive;
 use client::Members;
 use config::BackupRun;
+use futures::future::OptionFuture;
 use listen::{Options, TlsMode};
 use process::command::wait_for_signal;
 use tokio::{runtime::Handle, sync::watch, task::spawn_blocking, time::timeout};
@@ -12,7 +13,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::{
-    follow::JournalArchiver, maintenance::Maintenance, scratch::ScratchDir, site, status::Status,
+    follow::JournalArchiver, maintenance::Maintenance, owner::Ownership, scratch::ScratchDir, site,
+    status::Status,
 };
 
 /// How long the upload of the last log objects may take at shutdown.
@@ -52,6 +54,7 @@ pub(super) async fn run(
         signal = &mut signal => return signal,
     };
 
+    let ownership = Ownership::from_environment(&archive)?.map(Ownership::keep);
     let maintenance = Maintenance::new(
         archive,
         members,
@@ -76,10 +79,16 @@ pub(super) async fn run(
     });
 
     let result = tokio::select! {
-            result = archiver.archive_journal(journal) => result,
-    signal_result = signal => signal_result,
-            panicked = &mut maintenance => panicked.map_err(Into::into),
-        };
+        result = archiver.archive_journal(journal) => result,
+        signal_result = signal => signal_result,
+    // Nothing more may be written. The next start reports the refusal.
+    Some(lost) = OptionFuture::from(ownership) => {
+        cancellation.cancel();
+        return Err(lost.into());
+    }
+
+        panicked = &mut maintenance => panicked.map_err(Into::into),
+    };
     cancellation.cancel();
     info!("writing the last log object");
     if timeout(FINAL_FLUSH_TIMEOUT, archiver.flush())

@@ -102,6 +102,8 @@ pub struct BackupRestore {
     pub history: String,
     /// Whether users and roles are taken from the newest restore point.
     pub keep_users: bool,
+    /// The SHA-256 of a snapshot on standard input, if that is restored in place of the archive.
+    pub stdin_sha256: Option<String>,
     /// What the restore creates.
     pub output: RestoreOutput,
 }
@@ -331,6 +333,10 @@ pub(crate) struct RestoreArgs {
     /// Set by the operator: the UID of the EtcdCluster that the data directory is for
     #[arg(long, value_name = "UID")]
     cluster_uid: Option<String>,
+
+    /// Set by the operator: restore the snapshot on standard input, which has this SHA-256, in place of an archive
+    #[arg(long, value_name = "HEX", conflicts_with_all = ["archive", "to", "history", "keep_users"])]
+    stdin_sha256: Option<String>,
 }
 
 /// Parses the arguments after `backup`.
@@ -397,10 +403,13 @@ impl BackupArgs {
                 (common_settings, BackupTask::Log { key, history })
             }
             Self::Restore {
-                reader,
+                mut reader,
                 restore,
                 result_file,
             } => {
+                if restore.stdin_sha256.is_some() {
+                    reader.archive.archive = Some("-".to_owned());
+                }
                 let mut common_settings = reader.into_command()?;
                 common_settings.result_file = result_file.and_then(non_empty_path);
                 (
@@ -553,6 +562,7 @@ impl RestoreArgs {
             to,
             history,
             keep_users: self.keep_users,
+            stdin_sha256: self.stdin_sha256,
             output,
         })
     }

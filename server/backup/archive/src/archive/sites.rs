@@ -1,4 +1,4 @@
-//! The claim that lets only one standby succeed a primary.
+//! The claims that let only one standby succeed a primary, and only one cluster own an archive.
 
 use std::io;
 
@@ -6,6 +6,7 @@ use bytes::Bytes;
 use jiff::{Timestamp, tz::TimeZone};
 use object_store::{PutMode, path::Path as ObjectPath};
 use proto::cairnpb::Fork;
+use serde::{Serialize, de::DeserializeOwned};
 
 use super::{Archive, STALL_TIMEOUT};
 use crate::{
@@ -30,6 +31,10 @@ fn claim_path(cluster_id: &str, earlier_claims: usize) -> ObjectPath {
         0 => format!("{cluster_id}.successor.json"),
         _ => format!("{cluster_id}.successor-{}.json", earlier_claims + 1),
     })
+}
+
+fn owner_path(number: usize) -> ObjectPath {
+    site_path(&format!("owner-{number}.json"))
 }
 
 fn find_successor(claims: Vec<Fork>, ancestors: &[Fork]) -> Option<Fork> {
@@ -105,6 +110,32 @@ impl Archive {
             path: path.to_string(),
             problem: "it was written, and does not exist".to_owned(),
         })
+    }
+
+    /// The record with this number, from 1, of those that name the owner of the archive.
+    ///
+    /// # Errors
+    /// An error of the store, or a damaged object.
+    pub async fn owner_record<T: DeserializeOwned>(
+        &self,
+        number: usize,
+    ) -> Result<Option<T>, Error> {
+        self.get_json(&owner_path(number)).await
+    }
+
+    /// Writes such a record, unless its number is taken.
+    ///
+    /// # Errors
+    /// An error of the store. The record may exist anyway.
+    pub async fn add_owner_record(
+        &self,
+        number: usize,
+        record: &impl Serialize,
+    ) -> Result<(), Error> {
+        let content = serde_json::to_vec_pretty(record).map_err(io::Error::other)?;
+        self.create(&owner_path(number), content.into())
+            .await
+            .map(drop)
     }
 
     /// Writes an object unless it exists, as far as the store can tell. Returns whether it was written.
