@@ -314,6 +314,7 @@ pub struct Keep {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = Rule::new("!has(self.restore) || !has(self.migrate)").message("a cluster starts either from a backup or from a running etcd: remove restore or migrate"))]
+#[x_kube(validation = Rule::new("!has(self.snapshot) || (!has(self.restore) && !has(self.migrate))").message("a cluster that starts from a snapshot has no other source: remove restore and migrate, or snapshot"))]
 pub struct Bootstrap {
     /// Copies a running etcd, and replaces it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -321,6 +322,9 @@ pub struct Bootstrap {
     /// Restores the data from an archive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<BootstrapRestore>,
+    /// Restores the data from a snapshot file of etcd or Cairn. The cluster waits until 'kubectl cairn import' has uploaded it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<BootstrapSnapshot>,
     /// What a new cluster does if its archive already has a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_existing_backup: Option<ExistingBackupPolicy>,
@@ -336,6 +340,14 @@ pub enum ExistingBackupPolicy {
     Restore,
     /// The archive is not checked.
     Ignore,
+}
+
+/// A snapshot file.
+#[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
+pub struct BootstrapSnapshot {
+    /// SHA-256 of the file, as sha256sum prints it. No other file is accepted.
+    #[schemars(regex(pattern = "^[0-9a-f]{64}$"))]
+    pub sha256: String,
 }
 
 /// An archive, and a moment in it.

@@ -113,7 +113,7 @@ pub const OPERATOR_FLAGS: &[&str] = &[
     printcolumn(name = "Ready", type_ = "string", json_path = ".status.ready", description = "Healthy members and desired members"),
     printcolumn(name = "Status", type_ = "string", json_path = ".status.phase"),
     printcolumn(name = "Leader", type_ = "string", json_path = ".status.leader"),
-    printcolumn(name = "Version", type_ = "string", json_path = ".status.version"),
+    printcolumn(name = "Version", type_ = "string", json_path = ".status.runningVersion"),
     printcolumn(name = "DB Size", type_ = "string", json_path = ".status.dbSize", description = "Size of the largest database of a member, rounded up"),
     printcolumn(name = "Backup", type_ = "string", json_path = ".status.conditions[?(@.type=='BackupHealthy')].reason", description = "Archiving if backups are healthy, otherwise their problem"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
@@ -228,6 +228,13 @@ pub struct EtcdClusterSpec {
 }
 
 impl EtcdClusterSpec {
+    /// `spec.backup.beforeDeletion`.
+    pub fn needs_final_base(&self) -> bool {
+        self.backup
+            .as_ref()
+            .is_some_and(|backup| backup.before_deletion)
+    }
+
     /// Whether members accept tokens of any issuer.
     pub fn has_issuers(&self) -> bool {
         self.auth.as_deref().is_some_and(Auth::has_issuers)
@@ -730,12 +737,18 @@ pub enum AntiAffinity {
     None,
 }
 
+fn schedule_rule() -> Rule {
+    Rule::new("self.matches('^([^ ]+( +[^ ]+){4}|@(hourly|daily|midnight|weekly|monthly|yearly|annually))$')")
+        .message("schedule has five fields, such as 0 3 * * 0 for Sundays at 3:00, or is one of @hourly, @daily, @weekly, @monthly and @yearly")
+}
+
 /// A recurring time in which the operator may do disruptive work.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
 pub struct MaintenanceWindow {
-    /// Start of the window as a cron expression: minute, hour, day of month, month, day of week. For example 0 2 * * 6.
-    #[schemars(regex(pattern = r"^\S+( +\S+){4}$"), length(max = 100))]
+    /// Start of the window as a cron expression: minute, hour, day of month, month, day of week. For example 0 2 * * 6, or @daily.
+    #[schemars(length(max = 100))]
+    #[x_kube(validation = schedule_rule())]
     pub schedule: String,
     /// Time zone of the schedule, for example Europe/Berlin. The default is UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -909,9 +922,10 @@ impl Default for NetworkAccess {
     validation = Rule::new("has(self.schedule) || !has(self.timeZone)").message("timeZone is of a schedule, and there is none")
 )]
 pub struct Defrag {
-    /// When all members are defragmented, as a cron expression: minute, hour, day of month, month, day of week. For example 0 3 * * 0.
+    /// When all members are defragmented, as a cron expression: minute, hour, day of month, month, day of week. For example 0 3 * * 0, or @weekly.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(regex(pattern = r"^\S+( +\S+){4}$"), length(max = 100))]
+    #[schemars(length(max = 100))]
+    #[x_kube(validation = schedule_rule())]
     #[x_kube(validation = Rule::new("!self.startsWith('* ')").message("the first field of schedule is the minute, and * is every minute. Write 0 3 * * * for once a day, at 3:00"))]
     pub schedule: Option<String>,
     /// Time zone of the schedule, for example Europe/Berlin. The default is UTC.

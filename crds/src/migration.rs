@@ -138,6 +138,9 @@ pub struct SourceService {
     pub name: String,
     /// Whether it has no cluster IP.
     pub headless: bool,
+    /// Its cluster IP.
+    #[serde(default, skip_serializing_if = "Option::is_none", rename = "clusterIP")]
+    pub cluster_ip: Option<String>,
     /// Its port for clients.
     pub port: i32,
     /// The port of the nodes that leads there.

@@ -32,6 +32,8 @@ pub mod condition {
     pub const MEMBERS_UPDATED: &str = "MembersUpdated";
     /// Certificates are valid, and every member uses the current certificates and CAs.
     pub const TLS_READY: &str = "TLSReady";
+    /// The cluster keeps its quorum if any one node or zone fails.
+    pub const FAULT_TOLERANT: &str = "FaultTolerant";
     /// The archive is up to date, and no test restore has failed. Only clusters with spec.backup have it.
     pub const BACKUP_HEALTHY: &str = "BackupHealthy";
     /// Authentication, issuers and limits match spec.auth and spec.clientLimits. Only clusters with one of these have it.
@@ -48,6 +50,7 @@ pub mod condition {
         ALARMS_CLEAR,
         MEMBERS_UPDATED,
         TLS_READY,
+        FAULT_TOLERANT,
         BACKUP_HEALTHY,
     ];
 }
@@ -77,6 +80,12 @@ pub struct EtcdClusterStatus {
     /// Version of Cairn that members run or are updated to. If spec.version is unset, it is set at creation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
+    /// Versions of Cairn that the members' pods run now, separated by commas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub running_version: Option<String>,
+    /// The version, spec.image, spec.etcd and spec.pod with which all members were last ready, as JSON. New pods get them while an update is held back.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub applied_settings: Option<String>,
     /// Resource requests of the server's container if spec.pod.resources is unset. Set at creation; absent in clusters that are older than this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests: Option<BTreeMap<String, Quantity>>,
@@ -229,9 +238,12 @@ pub struct TlsStatus {
     /// The CA for members.
     #[serde(default, skip_serializing_if = "Option::is_none", rename = "peerCA")]
     pub peer_ca: Option<AuthorityStatus>,
-    /// When the first of the members' certificates expires. They are renewed long before.
+    /// When the first of the certificates expires. They are renewed long before.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub not_after: Option<Time>,
+    /// When the certificates of the members, the clients and the archiver expire, by the name of their Secret.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub certificates: BTreeMap<String, Time>,
 }
 
 /// Phase of a change to or from TLS.
@@ -376,6 +388,9 @@ pub struct MemberStatus {
     /// Node of its pod, or of its last pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
+    /// Zone of that node; empty if it has none. Absent if the operator may not read nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
     /// Since when it is not ready. Absent while it is ready, or a learner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub down_since: Option<Time>,

@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 use crate::root;
 
 /// The documentation pages whose commands and cluster manifests are checked by the chart tests.
-pub const PAGES: [&str; 30] = [
+pub const PAGES: [&str; 35] = [
     "README.md",
     "SECURITY.md",
     "docs/reference/security.md",
@@ -16,6 +16,11 @@ pub const PAGES: [&str; 30] = [
     "docs/kubernetes/backups.md",
     "docs/reference/archive.md",
     "docs/kubernetes/configuration.md",
+    "docs/kubernetes/scaling.md",
+    "docs/kubernetes/repair.md",
+    "docs/kubernetes/updates.md",
+    "docs/kubernetes/volumes.md",
+    "docs/kubernetes/maintenance.md",
     "docs/troubleshooting/conditions.md",
     "docs/troubleshooting/alerts.md",
     "docs/reference/operator-metrics.md",

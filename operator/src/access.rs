@@ -615,6 +615,7 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
                     restart: None,
                     requests: None,
                     lease_checkpoints: false,
+                    takes_archive: None,
                     settings: &cluster.settings,
                 };
                 let metadata = desired.metadata(name, &cluster.names.labels());

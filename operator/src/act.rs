@@ -12,6 +12,14 @@ mod migration;
 mod shared_objects;
 mod volumes;
 
+use contract::backup::TAKE_ARCHIVE;
+use planner::{
+    facts::{
+        Facts,
+        held::{PodKind, held_spec},
+    },
+    step::{SetStep, backup::BackupStep},
+};
 use std::fmt::Debug;
 
 use crds::{EtcdCluster, EtcdClusterStatus};
@@ -70,6 +78,17 @@ impl<E: Etcd> Executor<'_, E> {
     /// The request was refused or timed out, or the Lease is lost. The step may have taken effect anyway; the next
     /// observation shows that.
     pub async fn execute_step(&self, observed: &Observed, step: &Step) -> Result<Outcome, Error> {
+        let kind = match step {
+            Step::Set(SetStep::CreateSet(_)) => Some(PodKind::Member),
+            Step::Backup(step) => Some(match **step {
+                BackupStep::StartRestore { .. } | BackupStep::CheckPlacement(..) => PodKind::Member,
+                _ => PodKind::Backup,
+            }),
+            _ => None,
+        };
+        let held = kind
+            .and_then(|kind| held_spec(&Facts::of(observed), kind))
+            .map(Box::new);
         let version = observed.status.version.clone().unwrap_or_default();
         let desired = Desired {
             names: &observed.names,
@@ -79,7 +98,9 @@ impl<E: Etcd> Executor<'_, E> {
             requests: observed.status.requests.as_ref(),
             lease_checkpoints: observed.status.lease_checkpoints,
             settings: &observed.settings,
-        };
+            takes_archive: observed.annotations.get(TAKE_ARCHIVE).map(String::as_str),
+        }
+        .with_held(held.as_deref());
 
         // Some futures are boxed, so that the future of this function stays small.
         match step {

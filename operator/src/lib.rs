@@ -24,6 +24,7 @@ pub mod reconcile;
 pub mod requests;
 pub mod slow;
 pub mod telemetry;
+pub mod watched;
 
 use mtls::issue::IssueError;
 use planner::{

@@ -31,7 +31,7 @@ use k8s_openapi::api::{
 use kube::{
     Api, Client, Config, Resource, ResourceExt,
     client::ClientBuilder,
-    core::{DeserializeGuard, NamespaceResourceScope},
+    core::NamespaceResourceScope,
     runtime::{controller, reflector::ObjectRef, watcher},
 };
 use operator::{
@@ -44,6 +44,7 @@ use operator::{
     reconcile::{Context, on_error, run},
     requests,
     telemetry::{RequestCounterLayer, Telemetry},
+    watched::Watched,
 };
 use planner::{Settings, names, versions::RELEASES};
 use plugin::text::{error_chain, parse_duration};
@@ -536,10 +537,9 @@ struct Apis {
 }
 
 impl Apis {
-    fn api<K>(&self) -> Api<K>
+    fn api<K>(&self) -> Api<Watched<K>>
     where
-        K: Resource<Scope = NamespaceResourceScope>,
-        K::DynamicType: Default,
+        K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
     {
         match &self.watched_namespace {
             Some(namespace) => Api::namespaced(self.client.clone(), namespace),
@@ -563,7 +563,7 @@ async fn run_controller(
     context: Arc<Context<Grpc>>,
     shutdown: impl Future<Output = ()> + Send + Sync + 'static,
 ) {
-    let clusters: Api<DeserializeGuard<EtcdCluster>> = apis.api();
+    let clusters: Api<Watched<EtcdCluster>> = apis.api();
     let managed_by_operator =
         watcher::Config::default().labels("app.kubernetes.io/managed-by=cairn-operator");
     let config = controller::Config::default()
@@ -623,7 +623,7 @@ async fn run_controller(
 fn cluster_in_label<K: ResourceExt>(
     object: &K,
     label: &str,
-) -> Option<ObjectRef<DeserializeGuard<EtcdCluster>>> {
+) -> Option<ObjectRef<Watched<EtcdCluster>>> {
     let name = object.labels().get(label)?;
     Some(ObjectRef::new(name).within(&object.namespace()?))
 }

@@ -12,6 +12,11 @@ mod nodes;
 mod objects;
 mod statuses;
 
+use contract::backup::TAKE_ARCHIVE;
+use planner::facts::{
+    Facts,
+    held::{PodKind, held_spec},
+};
 use std::{
     collections::{BTreeMap, BTreeSet},
     future::Future,
@@ -75,6 +80,7 @@ pub async fn observe<E: Etcd>(
         spec: &cluster.spec,
         version: "",
         restart: restart.as_deref(),
+        takes_archive: cluster.annotations().get(TAKE_ARCHIVE).map(String::as_str),
         requests: None,
         lease_checkpoints: false,
         settings,
@@ -103,9 +109,10 @@ pub async fn observe<E: Etcd>(
 
     certificates::read_external_certificates(client, &mut observed).await?;
     read_root_password(client, &mut observed).await?;
+    let held = held_spec(&Facts::of(&observed), PodKind::Backup).map(Box::new);
     Box::pin(backups::read_backups(
         client,
-        &desired,
+        &desired.with_held(held.as_deref()),
         &non_member_pods,
         &mut observed,
     ))

@@ -11,11 +11,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use crds::EtcdCluster;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ObjectReference;
-use kube::{
-    Client, ResourceExt,
-    core::{DeserializeGuard, Resource},
-    runtime::controller::Action,
-};
+use kube::{Client, ResourceExt, core::Resource, runtime::controller::Action};
 use mtls::{
     connect::ConnectionSettings,
     issue::{IssueFn, issue_certificate},
@@ -36,6 +32,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span, debug, error_span, field::Empty, info, warn};
 
+use crate::watched::Watched;
 use crate::{
     Error,
     act::{Executor, Outcome},
@@ -429,19 +426,19 @@ pub(crate) fn add_jitter(time: Duration) -> Duration {
 /// # Errors
 /// See [`Error`].
 pub async fn run<E: Etcd>(
-    cluster: Arc<DeserializeGuard<EtcdCluster>>,
+    cluster: Arc<Watched<EtcdCluster>>,
     context: Arc<Context<E>>,
 ) -> Result<Action, Error> {
     let metadata = cluster.meta();
     let namespace = metadata.namespace.clone().unwrap_or_default();
     let name = metadata.name.clone().unwrap_or_default();
-    if let Err(invalid) = &cluster.0 {
+    if let Err(invalid) = &cluster.object {
         // The object was written under another schema. Its members keep running, and it is reconciled again when it
         // changes.
         warn!(
             namespace,
             cluster = name,
-            error = invalid.error,
+            error = invalid,
             "failed to parse this EtcdCluster; it is not reconciled"
         );
         context
@@ -473,7 +470,7 @@ pub async fn run<E: Etcd>(
 
 /// The controller's error policy: retries with an exponential backoff for each cluster.
 pub fn on_error<E: Etcd>(
-    cluster: Arc<DeserializeGuard<EtcdCluster>>,
+    cluster: Arc<Watched<EtcdCluster>>,
     _: &Error,
     context: Arc<Context<E>>,
 ) -> Action {

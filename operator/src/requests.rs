@@ -8,12 +8,12 @@ use futures::{Stream, StreamExt};
 use jiff::Timestamp;
 use kube::{
     Api, Client, ResourceExt,
-    core::DeserializeGuard,
     runtime::{WatchStreamExt, reflector::ObjectRef, watcher},
 };
 use planner::observed::requests::{NO_BACKUP_MESSAGE, Request};
 use tracing::warn;
 
+use crate::watched::Watched;
 use crate::{Error, act::api::write_request_status, lease::LeaseDeadline, observe::read};
 
 /// Helm and Flux create kinds in the order of the alphabet, so an EtcdBackup comes a moment before its cluster.
@@ -22,9 +22,9 @@ const CLUSTER_GRACE: Duration = Duration::from_secs(5);
 /// Yields the cluster of each request that changes. This watch has its own backoff. If it shared the controller's, a
 /// missing CRD would delay the events of all other kinds.
 pub fn watch<K: Request>(
-    api: Api<K>,
+    api: Api<Watched<K>>,
     lease_deadline: LeaseDeadline,
-) -> impl Stream<Item = ObjectRef<DeserializeGuard<EtcdCluster>>> + Send {
+) -> impl Stream<Item = ObjectRef<Watched<EtcdCluster>>> + Send {
     let client = api.clone().into_client();
     let changes = watcher(api, watcher::Config::default())
         .default_backoff()
@@ -36,6 +36,11 @@ pub fn watch<K: Request>(
             let kind = K::kind(&());
             let request = request
                 .inspect_err(|error| warn!(%kind, %error, "failed to watch; is its CRD installed?"))
+                .ok()?;
+            let name = request.name_any();
+            let request = request
+                .object
+                .inspect_err(|error| warn!(%kind, name, error, "failed to parse the request"))
                 .ok()?;
             if request.is_pending()
                 && let Err(error) =

@@ -1,5 +1,6 @@
 //! Where the archive of a cluster is: in a bucket, or on a PVC.
 
+use crds::backup::Moment;
 use std::fmt;
 
 use crds::{
@@ -20,6 +21,15 @@ pub struct Location {
     pub key_secret: Option<String>,
     /// The Secrets with keys that only decrypt.
     pub former_key_secrets: Vec<String>,
+}
+
+/// Where a restore reads its data.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Origin {
+    /// A moment in an archive.
+    Archive(Location, Moment),
+    /// A snapshot with this SHA-256, which a user uploads to the pod.
+    Upload(String),
 }
 
 /// The storage of an archive.
@@ -113,6 +123,11 @@ impl fmt::Display for Location {
             Store::Volume(pvc_name) => write!(f, "PVC {pvc_name}, folder {}", self.path),
         }
     }
+}
+
+/// The SHA-256 in `spec.bootstrap.snapshot`.
+pub fn bootstrap_snapshot(spec: &EtcdClusterSpec) -> Option<&String> {
+    Some(&spec.bootstrap.as_ref()?.snapshot.as_ref()?.sha256)
 }
 
 /// `spec.bootstrap.restore`.

@@ -82,6 +82,8 @@ pub struct Desired<'a> {
     pub version: &'a str,
     /// The value of the restart annotation.
     pub restart: Option<&'a str>,
+    /// The value of the annotation that takes an archive from its owner.
+    pub takes_archive: Option<&'a str>,
     /// The resource requests of the server's container that are recorded in the status.
     pub requests: Option<&'a Requests>,
     /// `status.leaseCheckpoints`.
@@ -139,7 +141,18 @@ pub(crate) fn to_json<T: Serialize>(object: &T) -> Value {
     serde_json::to_value(object).unwrap_or_default()
 }
 
-impl Desired<'_> {
+impl<'a> Desired<'a> {
+    /// The same with the result of [`held_spec`](crate::facts::held::held_spec).
+    pub fn with_held(self, held: Option<&'a EtcdClusterSpec>) -> Self {
+        Self {
+            spec: held.unwrap_or(self.spec),
+            version: held
+                .and_then(|spec| spec.version.as_deref())
+                .unwrap_or(self.version),
+            ..self
+        }
+    }
+
     /// The owner reference to the EtcdCluster. Objects that have it are deleted with the cluster.
     pub fn owner(&self) -> OwnerReference {
         OwnerReference {
@@ -297,7 +310,7 @@ impl Desired<'_> {
             self.names.member(member_number),
             &self.names.member_labels(member_number),
         );
-        if storage.retain.on_delete == RetainPolicy::Retain {
+        if storage.retain.on_delete == RetainPolicy::Retain || self.spec.needs_final_base() {
             metadata["ownerReferences"] = json!([]);
         }
         // The data belongs to an earlier EtcdCluster object, whose UID the members keep as their cluster's identity.
@@ -433,6 +446,7 @@ mod tests {
             restart: None,
             requests: None,
             lease_checkpoints: false,
+            takes_archive: None,
             settings: &settings(),
         })
     }

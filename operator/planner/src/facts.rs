@@ -1,5 +1,6 @@
 //! Facts derived from the observed state: membership, health and quorum.
 
+pub mod held;
 pub mod members;
 pub(crate) mod ownership;
 pub(crate) mod pods;

@@ -328,6 +328,16 @@ impl Names {
         format!("{}-backup-{purpose}", self.cluster)
     }
 
+    /// The pod that shows whether a restored member finds a node.
+    pub fn placement_pod(&self, number: i64) -> String {
+        self.backup_pod(&format!("place{number}"))
+    }
+
+    /// The pod that takes the last base of a deleted cluster.
+    pub fn final_backup_pod(&self) -> String {
+        self.backup_pod("final")
+    }
+
     /// The pod that restores the data of a member.
     pub fn restore_pod(&self, number: i64) -> String {
         format!("{}-restore", self.member(number))

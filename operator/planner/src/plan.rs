@@ -18,6 +18,7 @@ mod standby;
 use crds::EtcdClusterStatus;
 
 use self::rules::decide;
+use crate::facts::held::record_applied_settings;
 use crate::{
     certificates::status::tls_status,
     facts::Facts,
@@ -83,6 +84,7 @@ fn record_known_state(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
     }
     record_recovery_state(facts, status);
     record_halt(facts, status);
+    record_applied_settings(facts, status);
     record_role(facts, status);
 
     // Member numbers are never reused, so the next one is above every number that is in use or retired.

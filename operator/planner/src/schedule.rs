@@ -16,11 +16,19 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Parses five cron fields and the name of a time zone. The default zone is UTC.
+    /// Parses five cron fields or a name such as `@daily`, and the name of a time zone. The default zone is UTC.
     ///
     /// # Errors
     /// A one-line description of the problem.
     pub fn read(cron: &str, zone: Option<&str>) -> Result<Self, String> {
+        let cron = match cron {
+            "@hourly" => "0 * * * *",
+            "@daily" | "@midnight" => "0 0 * * *",
+            "@weekly" => "0 0 * * 0",
+            "@monthly" => "0 0 1 * *",
+            "@yearly" | "@annually" => "0 0 1 1 *",
+            fields => fields,
+        };
         if cron.split_ascii_whitespace().count() != 5 {
             return Err(format!(
                 "the schedule {cron:?} must have five fields: minute, hour, day of the month, month, \

@@ -2,7 +2,9 @@
 
 pub(crate) mod conditions;
 pub(crate) mod passive_site;
+mod spread;
 
+use crate::facts::{members::running_pod, volumes::volume_mismatch};
 use crate::message::Reason;
 use std::collections::BTreeSet;
 
@@ -93,6 +95,15 @@ pub(crate) fn write_status(facts: &Facts<'_>, verdict: &Verdict, status: &mut Et
     if let Some(largest) = responses.map(|response| response.db_size).max() {
         status.db_size = Some(quantity::format_rounded(largest));
     }
+
+    let versions: BTreeSet<&str> = observed
+        .members
+        .values()
+        .filter_map(running_pod)
+        .map(|pod| pod.template.version.as_str())
+        .filter(|version| !version.is_empty())
+        .collect();
+    status.running_version = (!versions.is_empty()).then(|| Vec::from_iter(versions).join(","));
 
     status.endpoints = endpoints(facts);
     status.conditions = build_conditions(facts, verdict, status);
@@ -213,6 +224,17 @@ fn member_status(
 
     let id = listed.map(|listed| format!("{:x}", listed.id));
     let node = member.pod.as_ref().and_then(|pod| pod.node.clone());
+    let node = node.or_else(|| previous.and_then(|previous| previous.node.clone()));
+    // A node is read only now and then, so the status keeps its zone.
+    let zone = match node
+        .as_ref()
+        .and_then(|node| facts.observed.nodes.get(node))
+    {
+        Some(observed_node) => Some(observed_node.zone.clone().unwrap_or_default()),
+        None => previous
+            .filter(|previous| previous.node == node)
+            .and_then(|previous| previous.zone.clone()),
+    };
     let down_since = previous.and_then(|previous| previous.down_since.clone());
     MemberStatus {
         name: names.member(number),
@@ -224,7 +246,8 @@ fn member_status(
             .map(|response| response.version.clone())
             .filter(|version| !version.is_empty()),
         db_size: response.map(|response| quantity::format_rounded(response.db_size)),
-        node: node.or_else(|| previous.and_then(|previous| previous.node.clone())),
+        node,
+        zone,
         // A member that a user stopped does not count as down.
         down_since: (!ready && role != Role::Learner && phase != MemberPhase::Stopped)
             .then(|| down_since.unwrap_or(Time(facts.observed.now))),
@@ -300,6 +323,16 @@ fn phase(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) -> Ph
     let is_growing = operation.is_some_and(|operation| operation.r#type == OperationType::Grow);
     let is_replacing =
         operation.is_some_and(|operation| operation.r#type == OperationType::Replace);
+    // The last steps of a replacement no longer show its cause, and keep its phase.
+    let is_replacing_volume = is_replacing
+        && operation.is_some_and(|operation| {
+            if facts.is_voter(operation.member) {
+                facts.is_healthy(operation.member)
+                    && volume_mismatch(facts, operation.member).is_some()
+            } else {
+                observed.status.phase == Some(Phase::Updating)
+            }
+        });
     let is_removing = leaving_member(status).is_some();
     let is_rolling = operation.is_some_and(|operation| operation.r#type == OperationType::Roll);
     let state = update_state(facts);
@@ -333,6 +366,8 @@ fn phase(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) -> Ph
             Some(OperationType::Bootstrap) => Phase::Creating,
             _ => Phase::Unavailable,
         }
+    } else if is_replacing_volume {
+        Phase::Updating
     } else if is_replacing {
         Phase::Repairing
     } else if is_removing || has_too_many_voters {

@@ -1,4 +1,4 @@
-//! Volumes: who owns the members' PVCs, their expansion, and how long those of removed members are kept.
+//! Volumes: the owners of the members' PVCs, their expansion, and how long those of removed members are kept.
 
 pub(crate) mod expansion;
 pub(crate) mod owners;

@@ -64,6 +64,8 @@ pub enum Command {
     },
     /// Restore the cluster to an earlier moment. All later writes are undone.
     Restore(RestoreArgs),
+    /// Create a cluster from a snapshot file of etcd or Cairn.
+    Import(ImportArgs),
     /// Create a cluster that copies the etcd of a StatefulSet. That etcd runs on, unchanged.
     Migrate(MigrateArgs),
     /// Replace the copied etcd: pause its writes, stop its pods, and move its Services.
@@ -277,6 +279,16 @@ pub struct RestoreArgs {
     /// Do not ask for confirmation.
     #[arg(short, long)]
     pub yes: bool,
+    #[command(flatten)]
+    pub wait: WaitFlags,
+}
+
+#[derive(Args)]
+pub struct ImportArgs {
+    #[command(flatten)]
+    pub target: Target,
+    /// The snapshot. It may be compressed with gzip or zip.
+    pub file: PathBuf,
     #[command(flatten)]
     pub wait: WaitFlags,
 }

@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use kube::{Resource, api::ListParams, core::NamespaceResourceScope};
 use serde::de::DeserializeOwned;
 
+use crate::import;
 use crate::{
     apply::{change_cluster, submit_and_wait},
     backups, changes,
@@ -46,6 +47,7 @@ pub async fn run(cli: Cli) -> Result<ExitCode> {
             back_up(&pending_session.await?, &target, name, &wait).await
         }
         Command::Restore(args) => restore(&pending_session.await?, &args).await,
+        Command::Import(args) => import::run(&pending_session.await?, &args).await,
         Command::Migrate(args) => migrate::migrate(&pending_session.await?, &args).await,
         Command::Cutover(args) => migrate::cut_over(&pending_session.await?, &args, now).await,
         Command::Upgrade(args) => upgrade::run(pending_session.await?, &args).await,

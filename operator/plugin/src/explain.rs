@@ -85,7 +85,14 @@ pub fn needs_attention(condition: &Condition) -> bool {
     let is_true = condition.status == "True";
     match condition.type_.as_str() {
         STALLED | RECONCILING => is_true,
-        _ if condition.reason == "TLSDisabled" => false,
+        // The spec or the Kubernetes cluster has made these choices.
+        _ if matches!(
+            &*condition.reason,
+            "TLSDisabled" | "SingleMember" | "SharedZone"
+        ) =>
+        {
+            false
+        }
         // The remaining conditions can be True and still report a warning or pending work in their reason.
         TLS_READY => !is_true || condition.reason != "CertificatesInUse",
         ACCESS_READY => !is_true || matches!(&*condition.reason, "KeysStale" | "LimitNeverMatches"),

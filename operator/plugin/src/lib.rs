@@ -24,6 +24,7 @@ mod explain;
 #[cfg(test)]
 mod fixtures;
 mod goal;
+mod import;
 mod inspect;
 mod leader;
 mod members;

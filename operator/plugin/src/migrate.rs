@@ -99,7 +99,7 @@ pub async fn migrate(session: &Session, args: &MigrateArgs) -> Result<()> {
     ))
 }
 
-async fn create_cluster(session: &Session, manifest: &Value, dry_run: bool) -> Result<()> {
+pub async fn create_cluster(session: &Session, manifest: &Value, dry_run: bool) -> Result<()> {
     let cluster: EtcdCluster = serde_json::from_value(manifest.clone())?;
     let parameters = PostParams {
         dry_run,

@@ -23,7 +23,7 @@ use futures::{
 use k8s_openapi::api::core::v1::Secret;
 use kube::{
     Api, Client, Resource, ResourceExt,
-    core::{DeserializeGuard, PartialObjectMeta},
+    core::PartialObjectMeta,
     runtime::{
         WatchStreamExt,
         watcher::{self, Event},
@@ -42,6 +42,7 @@ use tokio::{
 };
 use tracing::{Instrument, error_span, warn};
 
+use crate::watched::Watched;
 use crate::{
     Error,
     etcd::Etcd,
@@ -72,13 +73,15 @@ struct Trigger {
 /// Watches all objects of a kind. An object triggers when its spec or the fields that `trigger_and_fields` returns
 /// change, or when it is deleted. A status that a worker wrote triggers nothing.
 fn watch_triggers<K>(
-    api: Api<K>,
+    api: Api<Watched<K>>,
     trigger_and_fields: fn(&K) -> Option<(Trigger, Value)>,
 ) -> BoxStream<'static, Trigger>
 where
     K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static,
 {
     let mut hashes_by_uid: HashMap<String, String> = HashMap::new();
+    let trigger_and_fields =
+        move |watched: &Watched<K>| trigger_and_fields(watched.object.as_ref().ok()?);
     let events = watcher::watcher(api, watcher::Config::default()).default_backoff();
     let triggers = events.filter_map(move |event| {
         ready(match event {
@@ -122,8 +125,7 @@ fn user_or_role_trigger<K: Managed>(object: &K) -> Option<(Trigger, Value)> {
 }
 
 /// The trigger of an EtcdCluster, and the fields of its status that users and roles depend on.
-fn cluster_trigger(cluster: &DeserializeGuard<EtcdCluster>) -> Option<(Trigger, Value)> {
-    let cluster = cluster.0.as_ref().ok()?;
+fn cluster_trigger(cluster: &EtcdCluster) -> Option<(Trigger, Value)> {
     let status = cluster.status.clone().unwrap_or_default();
     let trigger = Trigger {
         key: (cluster.namespace()?, cluster.name_any()),
@@ -238,9 +240,9 @@ async fn run_worker<E: Etcd + Connect>(
 pub async fn run<E: Etcd + Connect>(
     context: Arc<Context<E>>,
     concurrency: u16,
-    clusters: Api<DeserializeGuard<EtcdCluster>>,
-    users: Api<EtcdUser>,
-    roles: Api<EtcdRole>,
+    clusters: Api<Watched<EtcdCluster>>,
+    users: Api<Watched<EtcdUser>>,
+    roles: Api<Watched<EtcdRole>>,
 ) {
     let context = &*context;
     let permits = &Semaphore::new(concurrency.into());

@@ -68,6 +68,12 @@ impl<E: Etcd> Executor<'_, E> {
                     .await
             }
             Step::SetFinalizer(is_set) => self.set_finalizer(observed, *is_set).await,
+            Step::SkipFinalBase(_) => self.set_finalizer(observed, false).await,
+            Step::CheckPlacement(pod_name, member) => {
+                let pod =
+                    desired.placement_pod(pod_name, *member, observed.has_wal_volume(*member))?;
+                self.create(observed, pod).await
+            }
             Step::CheckArchive(pod_name) => {
                 self.create(observed, desired.archive_check_pod(pod_name, &spec)?)
                     .await
@@ -79,10 +85,9 @@ impl<E: Etcd> Executor<'_, E> {
             Step::StartRestore {
                 member,
                 from,
-                to,
                 keep_users,
             } => {
-                let mut pod = desired.restore_pod(*member, from, to, *keep_users)?;
+                let mut pod = desired.restore_pod(*member, from, *keep_users)?;
                 if let Some(pod_spec) = pod.spec.as_mut()
                     && observed.has_wal_volume(*member)
                 {

@@ -193,7 +193,10 @@ fn build_stateful_set(
     {
         desired.mount_wal(member, pod_spec);
     }
-    let set = with_template_time(set, observed.now);
+    // Held settings are older than the canary's. With a later time, they would look like a change that was reverted.
+    if desired.template_id().spec_hash == observed.template.spec_hash {
+        set = with_template_time(set, observed.now);
+    }
     let departing = departing_members(&Facts::of(observed));
     Ok(exclude_departing_members(set, &observed.names, &departing))
 }

@@ -103,7 +103,16 @@ impl<E: Etcd> Executor<'_, E> {
             (Step::RecreateService(name), Some(recorded)) => {
                 let action = format!("create the Service {name}");
                 let api: Api<Service> = self.api(observed);
-                let service = desired.recreated_service(recorded)?;
+                // Clients may have the address in their settings. If another Service has taken it, the name still works.
+                let mut recorded = recorded.clone();
+                let failed = observed
+                    .deferred
+                    .get(planner::step::Step::from(step.clone()).key().as_ref())
+                    .cloned();
+                recorded
+                    .cluster_ip
+                    .take_if(|_| failed.is_some_and(|failed| failed.refused.is_some()));
+                let service = desired.recreated_service(&recorded)?;
                 let create = async {
                     api.create(&post_params(), &service)
                         .await

@@ -20,6 +20,7 @@ const DRAIN_TAINTS: [&str; 3] = [
 /// Reads only the nodes that the planner needs:
 /// - the leader's node, which may be about to be drained;
 /// - the node of each member that is not ready, which decides whether the member can return;
+/// - a node whose zone the status lacks;
 /// - all members' nodes, when a leadership transferee or a scale-in candidate must be chosen.
 pub(super) async fn read_relevant_nodes(
     client: &Client,
@@ -45,7 +46,9 @@ pub(super) async fn read_relevant_nodes(
             continue;
         };
         let ready = pod.is_some_and(|pod| pod.ready && !pod.deleting);
-        if !ready || observed.status.leader.as_ref() == Some(&name) {
+        let has_zone = member_status
+            .is_some_and(|member| member.zone.is_some() && member.node.as_ref() == Some(&node));
+        if !ready || !has_zone || observed.status.leader.as_ref() == Some(&name) {
             needed_nodes.push(node.clone());
         }
         all_nodes.push(node);

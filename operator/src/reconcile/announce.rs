@@ -1,5 +1,6 @@
 //! Publishes the events about a changed status and about an executed step.
 
+use crds::status::MemberPhase;
 use crds::{
     EtcdClusterStatus,
     migration::MigrationPhase,
@@ -58,7 +59,18 @@ impl<E: Etcd> Context<E> {
                 .unwrap_or_default();
             let note = format!("member {member} is replaced{cause}");
             let reason = "ReplacingMember";
-            self.publish_event(observed, EventType::Warning, reason, "Repair", &note)
+            // A member that is ready is replaced for a new volume, or because a user has asked.
+            let is_planned = status
+                .members
+                .iter()
+                .chain(&observed.status.members)
+                .any(|other| other.name == member && other.phase == MemberPhase::Ready);
+            let kind = if is_planned && cause.is_empty() {
+                EventType::Normal
+            } else {
+                EventType::Warning
+            };
+            self.publish_event(observed, kind, reason, "Repair", &note)
                 .await;
         }
 
@@ -153,6 +165,23 @@ impl<E: Etcd> Context<E> {
                 )
                 .await;
             } else if was_ready && !is_ready {
+                // Planned work is no warning, and a stall has one of its own.
+                let is_member_down = status
+                    .members
+                    .iter()
+                    .any(|member| member.phase == MemberPhase::Unhealthy);
+                if !is_member_down && observed.alarms.is_empty() {
+                    return self
+                        .publish_event(
+                            observed,
+                            EventType::Normal,
+                            "NotReady",
+                            "Observe",
+                            &ready.message,
+                        )
+                        .await;
+                }
+
                 // Prefer the message of `AllMembersReady`, because it names the member and its problem.
                 let members_condition = status
                     .condition(condition::ALL_MEMBERS_READY)

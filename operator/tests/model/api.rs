@@ -43,6 +43,8 @@ pub struct Store {
     pub now: String,
     /// A mutating admission rule. It gets the plural of the kind and the object, before each write.
     pub admission: Option<fn(&str, &mut Value)>,
+    /// The number of PVCs that a ResourceQuota allows.
+    pub pvc_quota: Option<usize>,
     /// The paths of the fields that were set by server-side apply, by object and field manager.
     applied_fields: BTreeMap<(Key, String), BTreeSet<String>>,
     /// The last resource version that was assigned.
@@ -58,6 +60,7 @@ impl Hash for Store {
             objects,
             now,
             admission,
+            pvc_quota,
             applied_fields,
             version: _,
             uid_count,
@@ -76,7 +79,7 @@ impl Hash for Store {
                 }
             }
         }
-        (now, admission, applied_fields, uid_count).hash(state);
+        (now, admission, pvc_quota, applied_fields, uid_count).hash(state);
     }
 }
 
@@ -183,6 +186,14 @@ impl Store {
         }
         if let Some(refusal) = self.check_admission(plural, &mut object) {
             return refusal;
+        }
+
+        if plural == "persistentvolumeclaims"
+            && self
+                .pvc_quota
+                .is_some_and(|quota| self.list_objects(plural).len() >= quota)
+        {
+            return failure(403, "Forbidden", "exceeded quota: volumes");
         }
 
         let (api_version, kind) = api_version_and_kind(plural);

@@ -5,6 +5,7 @@ use contract::backup::{BaseInfo, Gap};
 use crds::{
     EtcdClusterSpec,
     backup::ExistingBackupPolicy,
+    cluster::RetainPolicy,
     status::condition::{BACKUP_HEALTHY, MEMBERS_UPDATED, STALLED},
 };
 use planner::names::{RESTORE, RETIRED_BY};
@@ -60,7 +61,7 @@ pub fn scenario_with_backups(spec: Box<EtcdClusterSpec>, steps: Scenario) -> Sce
     .concat()
 }
 
-fn object_or_null(world: &World, plural: &str, name: &str) -> Value {
+pub fn object_or_null(world: &World, plural: &str, name: &str) -> Value {
     world
         .store
         .get(plural, NAMESPACE, name)
@@ -95,7 +96,7 @@ fn request_restore(world: &mut World, spec: Value) {
     create_backup_or_restore(world, "etcdrestores", "undo", spec);
 }
 
-fn restore_status(world: &World) -> Value {
+pub fn restore_status(world: &World) -> Value {
     object_or_null(world, "etcdrestores", "undo")["status"].clone()
 }
 
@@ -110,7 +111,7 @@ fn pvc_retirement_reason(world: &World, pvc: &str) -> Value {
 }
 
 /// Returns the world at the end of a scenario, and checks that no restore annotation is left.
-fn world_after(scenario: &Scenario) -> World {
+pub fn world_after(scenario: &Scenario) -> World {
     let world = run_scenario(scenario).world.lock().clone();
     for pvc in world.store.list_objects("persistentvolumeclaims") {
         assert!(pvc["metadata"]["annotations"][RESTORE].is_null(), "{pvc}");
@@ -903,7 +904,8 @@ fn backup_pods_get_former_keys_and_proxy() {
     let mut commands = std::collections::BTreeSet::new();
     for checkpoint in try_run_scenario(&scenario).unwrap() {
         for pod in checkpoint.world.store.list_objects("pods") {
-            if !is_backup_pod(&pod) {
+            // The pod that only asks for a node opens no archive.
+            if !is_backup_pod(&pod) || pod["spec"]["containers"][0]["args"][0] == "--version" {
                 continue;
             }
             let manifest = pod.to_string();
@@ -1179,47 +1181,81 @@ fn an_upgrade_waits_for_its_backup() {
 }
 
 #[test]
-fn deletion_waits_only_for_feasible_backup() {
+fn volumes_go_only_after_the_final_base() {
     let mut spec = backup_spec_with_replicas(1);
     spec.backup.as_mut().unwrap().before_deletion = true;
-    let delete_cluster: fn(&mut World) = |world| {
+    spec.storage.retain.on_delete = RetainPolicy::Delete;
+    let delete = Action::ChangeWorld(|world| {
         let now = json!(world.store.now);
         world.edit_cluster(|cluster| cluster["metadata"]["deletionTimestamp"] = now);
-    };
+    });
+    let fill_store = Action::ChangeWorld(|world| world.archive.is_full = true).then_continue();
+    let refuse_pods = Action::ChangeWorld(|world| {
+        world.refusal_predicate = Some(|resource, _| resource == "pods")
+    });
+    let stalled = delete
+        .clone()
+        .then_wait_for(Expect::Stalled("FinalBaseFailed"));
+    let skip = Action::EditSpec(|spec| spec.backup.as_mut().unwrap().before_deletion = false);
+    let wait = Action::ReconcileTimes(1);
+    let in_foreground = Action::ChangeWorld(|world| {
+        // The garbage collector removes all that the cluster owns, while its finalizer waits.
+        let uid = object_or_null(world, "etcdclusters", CLUSTER_NAME)["metadata"]["uid"].clone();
+        world
+            .store
+            .objects
+            .retain(|_, object| object["metadata"]["ownerReferences"][0]["uid"] != uid);
+        world.delete_all_pods();
+        let now = json!(world.store.now);
+        world.edit_cluster(|cluster| cluster["metadata"]["deletionTimestamp"] = now);
+    });
 
-    for (precondition, expected_bases) in [
-        // A healthy cluster gets a final base in addition to its first. In the other cases none can be taken.
-        (Action::ReconcileTimes(1).then_continue(), 2),
+    // Each case: the steps before, the action that ends the cluster, whether a last base is taken, and whether the PVC stays.
+    let cases = [
+        (vec![], delete.clone(), true, false),
         (
-            Action::ChangeWorld(|world| world.archive.is_full = true).then_continue(),
-            1,
-        ),
-        // The API server refuses new pods, as it does in a namespace that is being deleted.
-        (
-            Action::ChangeWorld(|world| {
-                world.refusal_predicate = Some(|resource, _| resource == "pods")
-            })
-            .then_continue(),
-            1,
+            vec![fill_store.clone(), stalled.clone()],
+            Action::ChangeWorld(|world| world.archive.is_full = false),
+            true,
+            false,
         ),
         (
-            Action::EditSpec(|spec| spec.hibernated = true).then_wait_for(Expect::Hibernated),
-            1,
+            vec![fill_store.clone(), stalled.clone()],
+            wait.clone(),
+            false,
+            true,
         ),
-    ] {
-        let scenario = scenario_with_backups(spec.clone(), vec![precondition]);
-        let start_tick = world_after(&scenario).tick;
-        let world = world_after(
-            &[
-                scenario,
-                vec![Action::ChangeWorld(delete_cluster).then_wait_for(Expect::NoCluster)],
-            ]
-            .concat(),
+        (vec![fill_store, stalled.clone()], skip, false, false),
+        (
+            vec![refuse_pods.then_continue(), stalled],
+            wait,
+            false,
+            true,
+        ),
+        (
+            vec![Action::EditSpec(|spec| spec.hibernated = true).then_wait_for(Expect::Hibernated)],
+            delete,
+            false,
+            true,
+        ),
+        (vec![], in_foreground, false, true),
+    ];
+    for (case, (mut steps, end, has_base, does_stay)) in cases.into_iter().enumerate() {
+        steps.push(end.then_wait_for(Expect::NoCluster));
+        let mut world = world_after(&scenario_with_backups(spec.clone(), steps));
+        world.tick();
+        assert_eq!(
+            world.archive.bases.len(),
+            1 + usize::from(has_base),
+            "case {case}"
         );
-        assert_eq!(world.archive.bases.len(), expected_bases);
-        // The deletion does not wait for the timeout of the final backup, which is 180 ticks.
-        assert!(world.tick - start_tick < 15, "{}", world.tick - start_tick);
-        assert!(object_or_null(&world, "persistentvolumeclaims", "db-backup").is_object());
+        assert_eq!(world.store.pvc("db-0").is_some(), does_stay, "case {case}");
+        assert_eq!(
+            event_notes(&world, "FinalBaseSkipped").len(),
+            usize::from(does_stay),
+            "case {case}"
+        );
+        assert!(world.store.pvc("db-backup").is_some());
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeSet, fs, sync::Arc};
 
-use kube::core::DeserializeGuard;
 use operator::reconcile::run;
 use serde_json::json;
 use tracing_subscriber::EnvFilter;
@@ -165,7 +164,7 @@ fn failure_log_names_cluster_at_warn_level() {
             counts_only_writes: false,
             kind: FaultKind::Refuse(500),
         });
-        let cluster = Arc::new(DeserializeGuard(Ok(cluster)));
+        let cluster = Arc::new(cluster.into());
         run(cluster, Arc::new(sim.operator)).await.unwrap_err();
     });
 

@@ -4,7 +4,7 @@ kind: CustomResourceDefinition
 metadata:
   annotations:
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
-    cairn.dev/schema: "18"
+    cairn.dev/schema: "19"
     kustomize.toolkit.fluxcd.io/prune: disabled
   name: etcdbackups.cairn.dev
 spec:

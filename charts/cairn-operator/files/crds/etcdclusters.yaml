@@ -4,7 +4,7 @@ kind: CustomResourceDefinition
 metadata:
   annotations:
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
-    cairn.dev/schema: "18"
+    cairn.dev/schema: "19"
     kustomize.toolkit.fluxcd.io/prune: disabled
   name: etcdclusters.cairn.dev
 spec:
@@ -28,7 +28,7 @@ spec:
     - jsonPath: .status.leader
       name: Leader
       type: string
-    - jsonPath: .status.version
+    - jsonPath: .status.runningVersion
       name: Version
       type: string
     - description: Size of the largest database of a member, rounded up
@@ -1423,10 +1423,25 @@ spec:
                     x-kubernetes-validations:
                     - message: set exactly one of s3, gcs, azure and volume
                       rule: "[has(self.s3), has(self.gcs), has(self.azure), has(self.volume)].exists_one(isSet, isSet)"
+                  snapshot:
+                    description: >-
+                      Restores the data from a snapshot file of etcd or Cairn. The cluster waits
+                      until 'kubectl cairn import' has uploaded it.
+                    nullable: true
+                    properties:
+                      sha256:
+                        description: SHA-256 of the file, as sha256sum prints it. No other file is accepted.
+                        pattern: ^[0-9a-f]{64}$
+                        type: string
+                    required:
+                    - sha256
+                    type: object
                 type: object
                 x-kubernetes-validations:
                 - message: "a cluster starts either from a backup or from a running etcd: remove restore or migrate"
                   rule: "!has(self.restore) || !has(self.migrate)"
+                - message: "a cluster that starts from a snapshot has no other source: remove restore and migrate, or snapshot"
+                  rule: "!has(self.snapshot) || (!has(self.restore) && !has(self.migrate))"
               clientLimits:
                 description: >-
                   Limits for clients and prefixes. Adding or removing this field restarts the
@@ -1659,12 +1674,17 @@ spec:
                     - message: rule needs freeSpaceAbove or quotaUsageAbove
                       rule: has(self.freeSpaceAbove) || has(self.quotaUsageAbove)
                   schedule:
-                    description: "When all members are defragmented, as a cron expression: minute, hour, day of month, month, day of week. For example 0 3 * * 0."
+                    description: "When all members are defragmented, as a cron expression: minute, hour, day of month, month, day of week. For example 0 3 * * 0, or @weekly."
                     maxLength: 100
                     nullable: true
-                    pattern: ^\S+( +\S+){4}$
                     type: string
                     x-kubernetes-validations:
+                    - message: >-
+                        schedule has five fields, such as 0 3 * * 0 for Sundays at 3:00, or is one of
+                        @hourly, @daily, @weekly, @monthly and @yearly
+                      rule: >-
+                        self.matches('^([^ ]+( +[^
+                        ]+){4}|@(hourly|daily|midnight|weekly|monthly|yearly|annually))$')
                     - message: >-
                         the first field of schedule is the minute, and * is every minute. Write 0 3 * *
                         * for once a day, at 3:00
@@ -1868,10 +1888,16 @@ spec:
                       - message: a window with a duration of 0 never opens
                         rule: self.matches('[1-9]')
                     schedule:
-                      description: "Start of the window as a cron expression: minute, hour, day of month, month, day of week. For example 0 2 * * 6."
+                      description: "Start of the window as a cron expression: minute, hour, day of month, month, day of week. For example 0 2 * * 6, or @daily."
                       maxLength: 100
-                      pattern: ^\S+( +\S+){4}$
                       type: string
+                      x-kubernetes-validations:
+                      - message: >-
+                          schedule has five fields, such as 0 3 * * 0 for Sundays at 3:00, or is one of
+                          @hourly, @daily, @weekly, @monthly and @yearly
+                        rule: >-
+                          self.matches('^([^ ]+( +[^
+                          ]+){4}|@(hourly|daily|midnight|weekly|monthly|yearly|annually))$')
                     timeZone:
                       description: Time zone of the schedule, for example Europe/Berlin. The default is UTC.
                       maxLength: 64
@@ -4228,6 +4254,12 @@ spec:
                       type: string
                     type: array
                 type: object
+              appliedSettings:
+                description: >-
+                  The version, spec.image, spec.etcd and spec.pod with which all members were
+                  last ready, as JSON. New pods get them while an update is held back.
+                nullable: true
+                type: string
               backup:
                 description: State of the backups.
                 nullable: true
@@ -4561,6 +4593,12 @@ spec:
                       description: Version of Cairn that it runs.
                       nullable: true
                       type: string
+                    zone:
+                      description: >-
+                        Zone of that node; empty if it has none. Absent if the operator may not read
+                        nodes.
+                      nullable: true
+                      type: string
                   required:
                   - name
                   - phase
@@ -4657,6 +4695,10 @@ spec:
                     items:
                       description: A Service of the source.
                       properties:
+                        clusterIP:
+                          description: Its cluster IP.
+                          nullable: true
+                          type: string
                         external:
                           description: Whether it has a load balancer or external IPs.
                           nullable: true
@@ -5052,6 +5094,10 @@ spec:
                   at creation; absent in clusters that are older than this field.
                 nullable: true
                 type: object
+              runningVersion:
+                description: Versions of Cairn that the members' pods run now, separated by commas.
+                nullable: true
+                type: string
               selector:
                 description: Label selector of the members' pods.
                 nullable: true
@@ -5060,6 +5106,18 @@ spec:
                 description: State of TLS.
                 nullable: true
                 properties:
+                  certificates:
+                    additionalProperties:
+                      description: >-
+                        Time is a wrapper around time.Time which supports correct marshaling to YAML
+                        and JSON.  Wrappers are provided for many of the factory methods that the time
+                        package offers.
+                      format: date-time
+                      type: string
+                    description: >-
+                      When the certificates of the members, the clients and the archiver expire, by
+                      the name of their Secret.
+                    type: object
                   change:
                     description: Phase of a change to or from TLS.
                     enum:
@@ -5142,9 +5200,7 @@ spec:
                       endpoints.
                     type: boolean
                   notAfter:
-                    description: >-
-                      When the first of the members' certificates expires. They are renewed long
-                      before.
+                    description: When the first of the certificates expires. They are renewed long before.
                     format: date-time
                     nullable: true
                     type: string

@@ -1,11 +1,8 @@
 //! Volume replacement in a running cluster, and node failures that cost the quorum.
 
-use std::fs;
-
-use e2e::{pages, tool};
 use serde_json::Value;
 
-use crate::kubernetes::operator::{Fixture, NS, TIMEOUT, TOOLS_POD, cluster_yaml, text};
+use crate::kubernetes::operator::{Fixture, NS, TIMEOUT, cluster_yaml, text};
 
 #[test]
 #[ignore = "about ten minutes: make full SHARD=operator-quorum"]
@@ -141,7 +138,7 @@ impl Fixture {
         }
     }
 
-    /// Restores a deleted cluster by hand from a snapshot, with the steps of the troubleshooting page.
+    /// Restores a deleted cluster from a snapshot, with the command of the troubleshooting page.
     fn restore_from_snapshot(&self) {
         self.run_doc_command("docs/start/kubernetes.md", "cairn snapshot save", &[]);
         self.etcdctl("db", &["put", "late", "yes"]);
@@ -149,54 +146,25 @@ impl Fixture {
         self.wait_no_pods("db");
         self.run_doc_command("docs/troubleshooting/lost-quorum.md", "delete pvc", &[]);
 
-        // Create an empty cluster of one member.
-        let spec = "{replicas: 1, storage: {size: 1Gi, storageClassName: local}}";
-        self.try_apply(&cluster_yaml("db", spec)).unwrap();
-        self.wait_ready_members("db", 1);
-        let cluster_id = text(&self.status("db")["clusterID"]);
-
-        // Stop its member, and restore the snapshot into a local folder.
-        self.run_doc_command("docs/troubleshooting/lost-quorum.md", ":true}}", &[]);
+        self.run_doc_command("docs/troubleshooting/lost-quorum.md", "--dry-run", &[]);
         self.run_doc_command(
             "docs/troubleshooting/lost-quorum.md",
-            "wait pod/db-0-0",
+            "db.snapshot --wait",
             &[],
         );
-        let etcdutl = tool("etcdutl").display().to_string();
-        let replacements: [(&str, &str); 1] = [("etcdutl", &etcdutl)];
-        self.run_doc_command(
+        let again = self.try_doc_command(
             "docs/troubleshooting/lost-quorum.md",
-            "snapshot restore",
-            &replacements,
-        );
-
-        // Replace the member's data through a helper pod. The image of the tools pod stands in for busybox.
-        let pod = pages::yaml("docs/troubleshooting/lost-quorum.md", "kind: Pod");
-        let tools = self
-            .k8s
-            .get(&["pod", TOOLS_POD, "--namespace", NS])
-            .unwrap();
-        let image = text(&tools["spec"]["containers"][0]["image"]);
-        let pod = pod.replace("busybox", &image);
-        fs::write(self.work_dir.path().join("restore.yaml"), pod).unwrap();
-        self.run_doc_command("docs/troubleshooting/lost-quorum.md", "kubectl apply", &[]);
-        self.run_doc_command(
-            "docs/troubleshooting/lost-quorum.md",
-            "wait pod/restore",
+            "db.snapshot --wait",
             &[],
         );
-        self.run_doc_command("docs/troubleshooting/lost-quorum.md", "rm -rf", &[]);
-        self.run_doc_command("docs/troubleshooting/lost-quorum.md", "kubectl cp", &[]);
-        self.run_doc_command(
-            "docs/troubleshooting/lost-quorum.md",
-            "delete pod restore",
-            &[],
+        assert!(
+            !again.success && again.stderr.contains("has its data already"),
+            "{}",
+            again.stderr
         );
-        self.run_doc_command("docs/troubleshooting/lost-quorum.md", "replicas", &[]);
 
         // The cluster has the keys from before the snapshot, and not the later one.
         self.wait_ready_members("db", 3);
-        assert_eq!(text(&self.status("db")["clusterID"]), cluster_id);
         assert!(self.etcdctl("db", &["get", "alone"]).contains("yes"));
         assert_eq!(self.etcdctl("db", &["get", "late"]), "");
         // A watcher of an old revision gets a compaction error.

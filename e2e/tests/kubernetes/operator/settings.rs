@@ -92,7 +92,7 @@ impl Fixture {
         let annotation = format!("cairn.dev/replace={damaged_member}");
         assert!(message.contains(&annotation), "{message}");
         self.run_doc_command(
-            "docs/kubernetes/configuration.md",
+            "docs/kubernetes/repair.md",
             "cairn.dev/replace",
             &[("db-1", &damaged_member)],
         );

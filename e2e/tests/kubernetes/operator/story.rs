@@ -146,15 +146,10 @@ impl Fixture {
 
         // Scale from one to three members. An even number is rejected.
         let to_two = [("replicas=5", "replicas=2")];
-        let scaled =
-            self.try_doc_command("docs/kubernetes/configuration.md", "scale etcd/db", &to_two);
+        let scaled = self.try_doc_command("docs/kubernetes/scaling.md", "scale etcd/db", &to_two);
         assert!(!scaled.success, "kubectl scale took an even number");
         let to_three = [("replicas=5", "replicas=3")];
-        self.run_doc_command(
-            "docs/kubernetes/configuration.md",
-            "scale etcd/db",
-            &to_three,
-        );
+        self.run_doc_command("docs/kubernetes/scaling.md", "scale etcd/db", &to_three);
         self.wait_ready_members("db", 3);
         assert_eq!(
             self.etcdctl("db", &["get", "greeting", "--print-value-only"]),
@@ -529,7 +524,7 @@ impl Fixture {
         let load = self.start_load("db");
         load.wait_for_requests(20);
         self.run_doc_command(
-            "docs/kubernetes/configuration.md",
+            "docs/kubernetes/maintenance.md",
             "cairn.dev/defragment",
             &[],
         );
@@ -681,7 +676,7 @@ impl Fixture {
     }
 
     fn scale_out_with_operator_kills(&self) {
-        self.run_doc_command("docs/kubernetes/configuration.md", "scale etcd/db", &[]);
+        self.run_doc_command("docs/kubernetes/scaling.md", "scale etcd/db", &[]);
         // The documented command scales to five members. Kill the operators when the fourth and the fifth pod appear:
         // their successors must continue the operation.
         for members in [4, 5] {
@@ -729,11 +724,7 @@ impl Fixture {
         let load = self.start_load("db");
         load.wait_for_requests(50);
         let to_three = [("replicas=5", "replicas=3")];
-        self.run_doc_command(
-            "docs/kubernetes/configuration.md",
-            "scale etcd/db",
-            &to_three,
-        );
+        self.run_doc_command("docs/kubernetes/scaling.md", "scale etcd/db", &to_three);
         self.wait_ready_members("db", 3);
         load.stop_and_verify("two of five members leave");
         let list = self.etcdctl("db", &["member", "list"]);
@@ -787,7 +778,7 @@ impl Fixture {
         self.disrupt_leader("the leader is fenced and comes back", |leader, load| {
             let pod = format!("{leader}-0");
             self.run_doc_command(
-                "docs/kubernetes/configuration.md",
+                "docs/kubernetes/repair.md",
                 "cairn.dev/fence",
                 &[("db-1", leader)],
             );
@@ -878,7 +869,7 @@ impl Fixture {
 
         // With the annotation, the old members return with their data, and the PVCs get the new cluster's UID.
         self.run_doc_command(
-            "docs/kubernetes/configuration.md",
+            "docs/kubernetes/volumes.md",
             "cairn.dev/adopt",
             &[("UID", &old_uid)],
         );

@@ -80,7 +80,7 @@ impl Fixture {
         self.k8s.load_image(&server).unwrap();
         let version = env!("CARGO_PKG_VERSION");
         if version == old_version {
-            self.run_doc_command("docs/kubernetes/configuration.md", "cairn.dev/restart", &[]);
+            self.run_doc_command("docs/kubernetes/updates.md", "cairn.dev/restart", &[]);
         } else {
             self.patch("db", &json!({"spec": {"version": version}}).to_string());
         }
@@ -144,7 +144,7 @@ impl Fixture {
             &replacements,
         );
         let to_one = [("replicas=5", "replicas=1")];
-        self.run_doc_command("docs/kubernetes/configuration.md", "scale etcd/db", &to_one);
+        self.run_doc_command("docs/kubernetes/scaling.md", "scale etcd/db", &to_one);
         self.wait_ready_members("db", 1);
         let log = self
             .k8s

@@ -2,6 +2,7 @@
 
 use crds::quantity;
 
+use crate::backups::restore::placement_pod_name;
 use crate::{
     backups::{
         copies::{list_completed_restores, mark_request},
@@ -120,6 +121,7 @@ fn delete_unused_task(facts: &Facts<'_>) -> Option<BackupStep> {
         current_etcd_backup(facts).map(|(_, pod)| pod),
         current_undo(facts).map(|(_, pod)| pod),
         current_task_pod_name(facts),
+        placement_pod_name(facts),
         archive_check_pod_name(facts),
     ];
     let mut tasks = facts.observed.backups.tasks.iter();

@@ -1,72 +1,99 @@
-//! The last base before a cluster is deleted: `spec.backup.beforeDeletion`.
+//! The last base before a cluster is deleted: `spec.backup.beforeDeletion`. Without that base the PVCs stay, because
+//! they get their owner only afterwards (`facts/volumes.rs`).
 
-use crate::message::Reason;
 use std::time::Duration;
 
 use contract::backup::BaseInfo;
+use crds::status::condition::STALLED;
 
 use crate::{
-    facts::{Facts, members::running_pod},
+    facts::{
+        Facts,
+        members::{live_stateful_set, running_pod},
+        volumes::lacks_final_base,
+    },
+    message::{ConditionReason, Reason},
     names::FINAL_BACKUP_FINALIZER,
-    step::{Step, backup::BackupStep, verdict::Verdict},
+    step::{
+        Step,
+        backup::{BackupStep, retry_task},
+        deferred::first_not_deferred,
+        verdict::Verdict,
+    },
     time::saturating_add,
 };
 
 /// How long the deletion of a cluster waits for its last base backup.
 const FINAL_BACKUP_TIMEOUT: Duration = Duration::from_secs(900);
 
-fn needs_final_base(facts: &Facts<'_>) -> bool {
-    facts
-        .observed
-        .spec
-        .backup
-        .as_ref()
-        .is_some_and(|backup| backup.before_deletion)
-}
-
 fn has_finalizer(facts: &Facts<'_>) -> bool {
-    facts
-        .observed
-        .backups
-        .finalizers
-        .iter()
-        .any(|name| name == FINAL_BACKUP_FINALIZER)
+    let mut finalizers = facts.observed.backups.finalizers.iter();
+    finalizers.any(|name| name == FINAL_BACKUP_FINALIZER)
 }
 
 /// Adds or removes the finalizer that delays the cluster's deletion until its last base backup is taken.
 pub(crate) fn set_finalizer(facts: &Facts<'_>) -> Option<BackupStep> {
-    let is_needed = needs_final_base(facts);
+    let is_needed = facts.observed.spec.needs_final_base();
     (is_needed != has_finalizer(facts)).then_some(BackupStep::SetFinalizer(is_needed))
 }
 
-/// Takes a last base backup of a cluster that is being deleted. The finalizer is removed as soon as the backup has
-/// ended or cannot succeed: in a terminating namespace the members stop, and new pods are refused.
+/// Takes a last base backup of a cluster that is being deleted, and retries it until the timeout.
 pub(crate) fn back_up_before_deletion(facts: &Facts<'_>) -> Option<Verdict> {
     let observed = facts.observed;
     let deleted_at = observed.backups.deleted.filter(|_| has_finalizer(facts))?;
-    let pod_name = observed.names.backup_pod("final");
-    let task = observed.backups.tasks.get(&pod_name);
-    let start = BackupStep::StartBackup(pod_name);
-    let has_timed_out = saturating_add(deleted_at, FINAL_BACKUP_TIMEOUT) < observed.now;
-    let are_members_stopped = observed
-        .members
-        .values()
-        .all(|member| running_pod(member).is_none());
-    let is_pod_refused = observed
-        .deferred
-        .get(start.name())
-        .is_some_and(|failed| failed.refused.is_some());
-    let has_result = task.is_some_and(|task| task.result::<BaseInfo>(observed.now).is_some());
-    let can_remove_finalizer = !needs_final_base(facts)
-        || has_timed_out
-        || are_members_stopped
-        || is_pod_refused
-        || has_result;
-    let step = match task {
-        _ if can_remove_finalizer => BackupStep::SetFinalizer(false).into(),
-        Some(_) => Step::Wait,
-        None => start.into(),
+    let working = |step| {
+        let message = "taking a last base; set spec.backup.beforeDeletion to false to skip it";
+        Verdict::working(step, Reason::Deleting, message)
     };
-    let message = "taking a last base; set spec.backup.beforeDeletion to false to skip it";
-    Some(Verdict::working(step, Reason::Deleting, message))
+    if !lacks_final_base(facts) {
+        return Some(working(BackupStep::SetFinalizer(false).into()));
+    }
+
+    // No member comes back in a terminating namespace, or after a deletion in the foreground.
+    let are_members_gone = observed.members.values().all(|member| {
+        running_pod(member).is_none() && live_stateful_set(member).is_none_or(|set| set.stopped)
+    });
+    let deadline = saturating_add(deleted_at, FINAL_BACKUP_TIMEOUT);
+    if are_members_gone || deadline < observed.now {
+        let cause = if are_members_gone {
+            "no member runs"
+        } else {
+            "it did not succeed in time"
+        };
+        return Some(working(BackupStep::SkipFinalBase(cause).into()));
+    }
+
+    let pod_name = observed.names.final_backup_pod();
+    let task = observed.backups.tasks.get(&pod_name);
+    let start = BackupStep::StartBackup(pod_name.clone());
+    let (error, step) = match task {
+        Some(task) => {
+            let error = task.result::<BaseInfo>(observed.now).and_then(Result::err);
+            let retry = error
+                .as_ref()
+                .and(retry_task(task, &pod_name, observed.now));
+            (error, retry)
+        }
+        None => {
+            let failed = observed.deferred.get(start.name());
+            (failed.map(|failed| failed.message.clone()), Some(start))
+        }
+    };
+
+    let message = error.map(|error| {
+        format!(
+            "the last base failed, and is retried until {deadline}. Without it the PVCs stay. To skip it, set \
+             spec.backup.beforeDeletion to false. The cause: {error}"
+        )
+    });
+    // The failure stays reported during a retry.
+    let reported = observed
+        .status
+        .condition(STALLED)
+        .filter(|stalled| stalled.reason == Reason::FinalBaseFailed);
+    let message = message.or(reported.map(|stalled| stalled.message.clone()));
+    Some(Verdict {
+        stalled: message.map(|message| ConditionReason::new(Reason::FinalBaseFailed, message)),
+        ..working(first_not_deferred(facts, step.map(Step::from).into_iter()).unwrap_or(Step::Wait))
+    })
 }

@@ -1,5 +1,6 @@
 //! Builds the objects for backups and restores. All their pods run `cairn` from the image of the members.
 
+use contract::backup::{WRITER_VARIABLE, Writer};
 use crds::{
     EtcdBackup, EtcdRestore,
     backup::{ArchiveVolume, Backup, Moment},
@@ -13,6 +14,7 @@ use k8s_openapi::api::{
 use kube::Resource;
 use serde_json::{Value, json};
 
+use crate::archive::Origin;
 use crate::{
     archive::Location,
     desired::{
@@ -122,13 +124,29 @@ impl Desired<'_> {
     pub fn restore_pod(
         &self,
         number: i64,
-        archive: &Location,
-        restore_point: &Moment,
+        from: &Origin,
         keep_users: bool,
     ) -> Result<Pod, SpecError> {
         let names = self.names;
         let member = self.names.member(number);
-        let mut builder = PodBuilder::new("backup restore", archive, &self.settings.cluster_domain);
+        let (mut builder, restore_point) = match from {
+            Origin::Archive(archive, moment) => (
+                PodBuilder::new("backup restore", archive, &self.settings.cluster_domain),
+                moment,
+            ),
+            Origin::Upload(sha256) => {
+                let args =
+                    ["backup", "restore", &format!("--stdin-sha256={sha256}")].map(str::to_owned);
+                (
+                    PodBuilder {
+                        args: args.into(),
+                        reads_stdin: true,
+                        ..PodBuilder::default()
+                    },
+                    &Moment::default(),
+                )
+            }
+        };
         builder.add_mount(
             "data",
             DATA_MOUNT_PATH,
@@ -143,7 +161,9 @@ impl Desired<'_> {
         );
         builder.add_flag("initial-cluster-token", names.token());
         builder.add_flag("cluster-uid", &names.identity);
-        builder.add_flag("keep-users", keep_users);
+        if !builder.reads_stdin {
+            builder.add_flag("keep-users", keep_users);
+        }
 
         let target_flags = [
             restore_point
@@ -162,7 +182,32 @@ impl Desired<'_> {
                 .map(|history| format!("--history={history}")),
         ];
         builder.args.extend(target_flags.into_iter().flatten());
+
+        // A local volume is bound where this pod runs. On the node of an old member, its successor is sure to fit.
+        let members = json!({ "topologyKey": "kubernetes.io/hostname", "labelSelector": { "matchLabels": names.pod_selector() } });
+        builder.spec["affinity"]["podAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"] =
+            json!([{ "weight": 100, "podAffinityTerm": members }]);
         self.task_pod(&names.restore_pod(number), builder)
+    }
+
+    /// A pod that does nothing, and needs of a node all that a member does: its volumes, resources and affinity. It
+    /// lacks the operator's own anti-affinity, because the other members will be gone.
+    pub fn placement_pod(&self, name: &str, number: i64, has_wal: bool) -> Result<Pod, SpecError> {
+        let mut builder = PodBuilder {
+            args: vec!["--version".to_owned()],
+            ..PodBuilder::default()
+        };
+        let wal = has_wal.then(|| ("wal", self.names.wal_volume(number)));
+        for (volume, pvc) in [("data", self.names.member(number))].into_iter().chain(wal) {
+            builder.add_mount(
+                volume,
+                &format!("/{volume}"),
+                json!({ "persistentVolumeClaim": { "claimName": pvc } }),
+            );
+        }
+        builder.spec["affinity"] = to_json(&self.spec.pod.affinity);
+        builder.resources = Some(self.pod(number)["containers"][0]["resources"].clone());
+        self.bare_pod(name, builder)
     }
 
     /// The PVC for the plan of an undo. A plan has two values of each key, which fit where a member's data does.
@@ -246,7 +291,19 @@ impl Desired<'_> {
     /// A pod that reads from the members and writes to the archive.
     fn archive_writer_pod(&self, command: &str, backup: &Backup) -> PodBuilder {
         let is_archive_writer = true;
-        self.client_pod(command, backup, is_archive_writer)
+        let mut builder = self.client_pod(command, backup, is_archive_writer);
+        let writer = Writer {
+            name: format!("{}/{}", self.names.namespace, self.names.cluster),
+            uid: self.names.label_uid.clone(),
+            is_site: self.spec.replication.is_some(),
+            takes_over: self.takes_archive.map(str::to_owned),
+        };
+        // Kubernetes would replace $(NAME) with a variable, which may hold a credential.
+        let value = json!(writer).to_string().replace('$', "$$");
+        builder
+            .env
+            .push(json!({ "name": WRITER_VARIABLE, "value": value }));
+        builder
     }
 
     /// A pod that calls the members and opens the archive. Only the commands that write to it have all flags.
@@ -338,7 +395,9 @@ impl Desired<'_> {
             "args": builder.args,
             "env": builder.env,
             "volumeMounts": builder.mounts,
-            "resources": resources.map_or(default_resources, to_json),
+            "stdin": builder.reads_stdin.then_some(true),
+            "stdinOnce": builder.reads_stdin.then_some(true),
+            "resources": builder.resources.unwrap_or(resources.map_or(default_resources, to_json)),
         }));
         builder.spec["containers"] = json!([container]);
         builder.spec["volumes"] = json!(builder.volumes);

@@ -1,11 +1,11 @@
-//! How a new cluster starts: empty, from the backup that `spec.bootstrap.restore` names, or from its own archive.
+//! How a new cluster starts: empty, from the backup or snapshot that `spec.bootstrap` names, or from its own archive.
 //!
 //! After the loss of a namespace, a GitOps tool applies the same manifest again. A cluster that started empty would
 //! look healthy, and would become the newest backup in the archive. So a pod lists the archive before the first member
 //! is created. The archive counts as empty only if the pod reports that it does not exist, not after any other error.
 
 use crate::message::Reason;
-use contract::backup::NO_ARCHIVE;
+use contract::backup::TaskFailure;
 use crds::{
     backup::{ExistingBackupPolicy, Moment},
     status::condition::STALLED,
@@ -13,7 +13,7 @@ use crds::{
 use serde_json::json;
 
 use crate::{
-    archive::{Location, bootstrap_source},
+    archive::{Location, Origin, bootstrap_snapshot, bootstrap_source},
     desired::hash,
     facts::{
         Facts,
@@ -31,8 +31,7 @@ use crate::{
 
 /// The backup that a new cluster starts from.
 pub(crate) struct Source {
-    pub from: Location,
-    pub to: Moment,
+    pub from: Origin,
     /// Identifies the attempt to restore this backup. A change of the spec that affects the restore begins another one.
     pub attempt: String,
 }
@@ -72,7 +71,7 @@ fn has_backup(facts: &Facts<'_>) -> Option<Result<bool, String>> {
         .get(&archive_check_pod_name(facts)?)?;
     Some(match task.outcome(facts.observed.now)? {
         Ok(_) => Ok(true),
-        Err(error) if error.contains(NO_ARCHIVE) => Ok(false),
+        Err(error) if TaskFailure::of(&error) == Some(TaskFailure::NoArchive) => Ok(false),
         Err(error) => Err(error),
     })
 }
@@ -108,8 +107,7 @@ pub(crate) fn pending_bootstrap_source(facts: &Facts<'_>) -> Option<Source> {
     if let Some(from) = archive_to_check(facts) {
         attempt = hash(&json!([attempt, observed.spec.backup]));
         let own_archive = Source {
-            from,
-            to: Moment::default(),
+            from: Origin::Archive(from, Moment::default()),
             attempt: format!("own-{attempt}"),
         };
         // Once the restore has begun, the archive is known to have a backup, even if the checking pod is gone.
@@ -119,10 +117,27 @@ pub(crate) fn pending_bootstrap_source(facts: &Facts<'_>) -> Option<Source> {
         }
     }
 
-    bootstrap_source(&observed.spec).map(|source| Source {
-        from: Location::of_source(&observed.names, source),
-        to: source.to.clone(),
-        attempt,
+    let from = match bootstrap_source(&observed.spec) {
+        Some(source) => Origin::Archive(
+            Location::of_source(&observed.names, source),
+            source.to.clone(),
+        ),
+        None => Origin::Upload(bootstrap_snapshot(&observed.spec)?.clone()),
+    };
+    Some(Source { from, attempt })
+}
+
+/// A warning if the spec restores a fixed moment of the archive that the cluster itself writes to. That is right for
+/// one recovery, but after another loss it leaves out all that was written since.
+pub(crate) fn earlier_moment_warning(facts: &Facts<'_>) -> Option<String> {
+    let observed = facts.observed;
+    let source =
+        bootstrap_source(&observed.spec).filter(|source| source.to != Moment::default())?;
+    let own_archive = Location::of_backup(&observed.names, observed.spec.backup.as_ref()?);
+    Location::of_source(&observed.names, source).is_same_archive(&own_archive).then(|| {
+        "spec.bootstrap.restore.to names a moment, so a new cluster from this manifest lacks all later writes in its \
+         archive. Remove that field to get the newest data"
+            .to_owned()
     })
 }
 

@@ -7,7 +7,8 @@
 //!     '------------'-----------'-----------'--> Failed -> (the PVC is deleted)
 //! ```
 //!
-//! The first two phases change nothing in the old cluster, and detect a wrong bucket, key, time or size. The point of
+//! The first two phases change nothing in the old cluster. They detect a wrong bucket, key, time or size, and a member
+//! that no node would take. The point of
 //! no return is when the phase CuttingOver is recorded on the new PVC: before it no client reaches the new member, and
 //! after it no old member starts again.
 
@@ -60,6 +61,13 @@ pub(crate) fn current_task_pod_name(facts: &Facts<'_>) -> Option<String> {
         RestorePhase::Restoring => Some(names.restore_pod(staged.member)),
         _ => None,
     }
+}
+
+/// The name of the pod that shows whether the restored member finds a node, while its answer is needed.
+pub(crate) fn placement_pod_name(facts: &Facts<'_>) -> Option<String> {
+    let staged = facts.observed.backups.staged.as_ref()?;
+    (staged.progress.phase == RestorePhase::Restoring)
+        .then(|| facts.observed.names.placement_pod(staged.member))
 }
 
 pub(crate) fn with_detail(message: &str, detail: Option<&str>) -> String {

@@ -1,5 +1,6 @@
 //! The status of a cluster's backups: `status.backup` and the condition BackupHealthy.
 
+use crate::backups::origin::earlier_moment_warning;
 use crate::message::Reason;
 use std::time::Duration;
 
@@ -178,8 +179,11 @@ pub(crate) fn backup_condition(facts: &Facts<'_>) -> Option<(bool, ConditionReas
             let report = facts.observed.backups.report.as_ref();
             let has_gaps = report.is_some_and(|report| !report.gaps.is_empty());
             let gaps_note = if has_gaps { ", but has gaps" } else { "" };
+            let warning = earlier_moment_warning(facts)
+                .map(|warning| format!(". Warning: {warning}"))
+                .unwrap_or_default();
             let message = format!(
-                "the archive is up to date{gaps_note}; status.backup says which moments can be restored"
+                "the archive is up to date{gaps_note}; status.backup says which moments can be restored{warning}"
             );
             (true, ConditionReason::new(Reason::Archiving, message))
         }

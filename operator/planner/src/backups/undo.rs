@@ -3,6 +3,7 @@
 //! A request gets only one plan, because a second could overwrite what clients have written since the first. The plan is
 //! on a PVC, where a later pod finds it. Without that PVC the undo still runs, but its pod is never started twice.
 
+use contract::backup::TaskFailure;
 use std::time::Duration;
 
 use contract::backup::Undone;
@@ -167,16 +168,18 @@ impl Run<'_> {
         let will_restart = task.pod.deleting && volume.is_some();
         let status = match task.result(self.facts.observed.now) {
             Some(Ok(undone)) => final_status(&undone),
-            Some(Err(error)) if error.contains("not a valid flag or command") => {
+            Some(Err(error)) if TaskFailure::of(&error) == Some(TaskFailure::UnknownCommand) => {
                 let message =
                     "the server is too old for spec.undo: set spec.version to 0.2.2 or newer";
                 in_phase(RestorePhase::Failed, message.to_owned())
             }
-            Some(Err(error)) if error.contains("and then reverted") => in_phase(
-                RestorePhase::Failed,
-                "that undo was reverted, and cannot be resumed: give undo.to for a new plan"
-                    .to_owned(),
-            ),
+            Some(Err(error)) if TaskFailure::of(&error) == Some(TaskFailure::PlanReverted) => {
+                in_phase(
+                    RestorePhase::Failed,
+                    "that undo was reverted, and cannot be resumed: give undo.to for a new plan"
+                        .to_owned(),
+                )
+            }
             Some(Err(error)) if !will_restart => {
                 in_phase(RestorePhase::Failed, error + &self.advice(volume))
             }

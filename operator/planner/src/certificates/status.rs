@@ -1,5 +1,7 @@
 //! `status.tls` and the condition TLSReady.
 
+use std::collections::BTreeMap;
+
 use crate::message::Reason;
 use crds::status::{AuthorityStatus, Rotation, TlsStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -33,12 +35,7 @@ pub(crate) fn tls_status(facts: &Facts<'_>) -> TlsStatus {
             ..TlsStatus::default()
         };
     }
-    let certificates = observed
-        .pki
-        .members
-        .values()
-        .flat_map(|certificates| Side::ALL.map(|side| certificates.for_side(side)));
-    let earliest_expiry = certificates.flatten().map(|leaf| leaf.until).min();
+    let certificates = expiry_by_secret(facts);
     TlsStatus {
         enabled,
         change,
@@ -50,8 +47,37 @@ pub(crate) fn tls_status(facts: &Facts<'_>) -> TlsStatus {
             .map(|_| observed.names.client_secret()),
         client_ca: authority_status(facts, Side::Client),
         peer_ca: authority_status(facts, Side::Peer),
-        not_after: earliest_expiry.map(Time),
+        not_after: certificates.values().min_by_key(|time| time.0).cloned(),
+        certificates,
     }
+}
+
+fn expiry_by_secret(facts: &Facts<'_>) -> BTreeMap<String, Time> {
+    let (pki, names) = (&facts.observed.pki, &facts.observed.names);
+    let members = pki.members.iter().map(|(number, certificates)| {
+        let leaves = Side::ALL
+            .into_iter()
+            .filter_map(|side| certificates.for_side(side));
+        (
+            names.certificates(*number),
+            leaves.map(|leaf| leaf.until).min(),
+        )
+    });
+    let clients = pki
+        .client_secret
+        .as_ref()
+        .and_then(|secret| Some(secret.certificate.as_ref()?.until));
+    let archiver = pki
+        .archiver
+        .as_ref()
+        .and_then(|(_, pair)| Some(Certificate::read(&pair.certificates).first()?.until));
+    members
+        .chain([
+            (names.client_secret(), clients),
+            (names.archiver_secret(), archiver),
+        ])
+        .filter_map(|(secret, until)| Some((secret, Time(until?))))
+        .collect()
 }
 
 /// The status of the client CA or the peer CA, with the phase of its rotation.

@@ -19,6 +19,10 @@ pub(crate) struct PodBuilder {
     pub mounts: Vec<Value>,
     pub volumes: Vec<Value>,
     pub labels: BTreeMap<String, String>,
+    /// Whether its container reads from the first client that attaches.
+    pub reads_stdin: bool,
+    /// The resources of its container, if they are not those for backups.
+    pub resources: Option<Value>,
     /// Further fields of the pod's spec.
     pub spec: Value,
 }

@@ -62,6 +62,7 @@ pub fn describe_service(service: &Service) -> Option<SourceService> {
     Some(SourceService {
         name: service.name_any(),
         headless: spec.cluster_ip.as_deref() == Some("None"),
+        cluster_ip: spec.cluster_ip.clone(),
         port: port.port,
         node_port: port
             .node_port
@@ -153,7 +154,7 @@ impl Desired<'_> {
                 "metadata": { "name": recorded.name, "labels": { MIGRATE_TO: self.names.cluster }, "annotations": annotations },
                 "spec": {
                     "type": recorded.node_port.map(|_| "NodePort"),
-                    "clusterIP": recorded.headless.then_some("None"),
+                    "clusterIP": recorded.headless.then_some("None").or(recorded.cluster_ip.as_deref()),
                     "selector": moved_selector(self.names, recorded.headless),
                     "ports": [port],
                 },

@@ -83,13 +83,7 @@ impl Desired<'_> {
         if let Some(context) = &pod.security_context {
             set_field("securityContext", to_json(context));
         }
-        if let Some(node_affinity) = pod
-            .affinity
-            .as_ref()
-            .and_then(|affinity| affinity.node_affinity.as_ref())
-        {
-            set_field("affinity", json!({ "nodeAffinity": node_affinity }));
-        }
+
         if !pod.node_selector.is_empty() {
             set_field("nodeSelector", to_json(&pod.node_selector));
         }
@@ -107,7 +101,16 @@ impl Desired<'_> {
             set_field("imagePullSecrets", to_json(&image.pull_secrets));
         }
 
-        merge_fields(spec, fields)
+        // This comes last, because `fields` may have an affinity to other pods.
+        let mut spec = merge_fields(spec, fields);
+        if let Some(node_affinity) = pod
+            .affinity
+            .as_ref()
+            .and_then(|affinity| affinity.node_affinity.as_ref())
+        {
+            spec["affinity"]["nodeAffinity"] = to_json(node_affinity);
+        }
+        spec
     }
 
     /// The pod spec of the member with this number.

@@ -3,11 +3,20 @@
 //! A PVC is expanded while its member runs, if its StorageClass allows that. For a smaller size or another StorageClass
 //! the member is replaced. A PVC that is still Pending is recreated.
 //!
+//! Annotations record the size and StorageClass that the spec asked for. What an admission policy made of them counts as
+//! applied: a new PVC would be changed in the same way.
+//!
 //! An annotation of the data PVC records whether the member has a second PVC for its write-ahead log. That never
 //! changes: to add or remove it, the member is replaced. A member that loses either PVC has lost its data.
 
+use crate::facts::{
+    members::{live_stateful_set, may_have_data},
+    sites::is_standby,
+};
 use crate::message::Reason;
+use contract::backup::BaseInfo;
 use contract::room::Transfer;
+use crds::cluster::RetainPolicy;
 use crds::quantity;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
@@ -70,15 +79,19 @@ impl<'a> MemberPvc<'a> {
     pub fn needs_recreation(&self) -> bool {
         let volume = self.volume;
         volume.pending
-            && (volume.spec_class != self.class || volume.requested_bytes != self.desired_bytes())
+            && (volume.spec_class != self.class
+                || volume.size.unwrap_or(volume.requested_bytes) != self.desired_bytes())
+    }
+
+    fn is_too_small(&self) -> bool {
+        self.volume.bytes() < self.desired_bytes() && self.volume.size != Some(self.desired_bytes())
     }
 
     /// Whether the PVC is to be expanded to its size in the spec, and can be.
     pub fn needs_expansion(&self, facts: &Facts<'_>) -> bool {
         let is_in_spec = !self.is_wal || facts.observed.spec.storage.wal.is_some();
         let is_bound_and_wanted = is_in_spec && !self.volume.pending && !self.volume.deleting;
-        let is_too_small = self.volume.bytes() < self.desired_bytes();
-        is_bound_and_wanted && is_too_small && can_expand(facts, self.volume)
+        is_bound_and_wanted && self.is_too_small() && can_expand(facts, self.volume)
     }
 
     /// Why the PVC must be replaced to match the spec, if it must.
@@ -86,7 +99,9 @@ impl<'a> MemberPvc<'a> {
         let pvc = &self.name;
         let size = &self.size.0;
         let class = self.volume.class.as_deref().unwrap_or_default();
-        if let Some(desired) = self.class.as_ref().filter(|desired| *desired != class) {
+        if let Some(desired) = self.class.as_ref().filter(|desired| *desired != class)
+            && self.volume.spec_class != self.class
+        {
             return Some(format!(
                 "the PVC {pvc} has the StorageClass '{class}', but the spec sets '{desired}'"
             ));
@@ -99,8 +114,7 @@ impl<'a> MemberPvc<'a> {
                 "the PVC {pvc} is larger than spec.storage.{field} ({size})"
             ));
         }
-        let cannot_expand =
-            self.volume.bytes() < self.desired_bytes() && !can_expand(facts, self.volume);
+        let cannot_expand = self.is_too_small() && !can_expand(facts, self.volume);
         cannot_expand.then(|| {
             format!(
                 "the PVC {pvc} is smaller than {size}, and its StorageClass '{class}' does not allow volume expansion"
@@ -260,4 +274,36 @@ pub(crate) fn quota_too_small(facts: &Facts<'_>) -> Option<ConditionReason> {
         );
         ConditionReason::new(Reason::QuotaTooSmall, message)
     })
+}
+
+/// Whether the PVCs are deleted with the cluster. With `spec.backup.beforeDeletion` they are only once that base is
+/// taken, because a deletion in the foreground removes what the cluster owns without waiting for its finalizers.
+pub(crate) fn are_volumes_expendable(facts: &Facts<'_>) -> bool {
+    let observed = facts.observed;
+    let mut sets = observed.members.values().filter_map(live_stateful_set);
+    let is_orphaning = observed
+        .backups
+        .finalizers
+        .iter()
+        .any(|name| name == "orphan")
+        || !observed.foreign.is_empty()
+        || sets.any(|set| set.is_orphaned);
+    observed.spec.storage.retain.on_delete == RetainPolicy::Delete
+        && !(observed.deleting && is_orphaning)
+        && !lacks_final_base(facts)
+}
+
+/// Whether `spec.backup.beforeDeletion` asks for a base that is not in the archive yet.
+pub(crate) fn lacks_final_base(facts: &Facts<'_>) -> bool {
+    let observed = facts.observed;
+    let task = observed
+        .backups
+        .tasks
+        .get(&observed.names.final_backup_pod());
+    let is_taken =
+        task.is_some_and(|task| matches!(task.result::<BaseInfo>(observed.now), Some(Ok(_))));
+    // A standby has only a copy, and a cluster that was never founded has nothing.
+    let has_nothing_to_save = is_standby(facts)
+        || (facts.cluster_id.is_none() && !observed.members.values().any(may_have_data));
+    observed.spec.needs_final_base() && !(observed.deleting && (is_taken || has_nothing_to_save))
 }

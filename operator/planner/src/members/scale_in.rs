@@ -59,7 +59,7 @@ pub(crate) fn scale_in(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Opt
 }
 
 /// The voter to remove first. In order of precedence it is: corrupt, unhealthy, not the leader, named in the replace
-/// annotation, on a cordoned node, in the zone with the most voters, the newest.
+/// annotation, on a cordoned node, on the node and then in the zone with the most voters, the newest.
 pub(crate) fn scale_in_candidate(facts: &Facts<'_>) -> Option<i64> {
     let observed = facts.observed;
     let voters: Vec<i64> = facts.voter_numbers().collect();
@@ -71,6 +71,14 @@ pub(crate) fn scale_in_candidate(facts: &Facts<'_>) -> Option<i64> {
             .filter(|other| own_zone.is_some() && zone(**other) == own_zone);
         same.count()
     };
+    let voters_on_node = |number: i64| {
+        let node = |number| observed.members.get(&number)?.pod.as_ref()?.node.as_ref();
+        voters
+            .iter()
+            .filter(|other| node(**other) == node(number))
+            .count()
+    };
+
     voters.iter().copied().min_by_key(|number| {
         // `false` sorts before `true`, so members that match the earliest of these criteria are removed first.
         let is_first_if = |criterion: bool| !criterion;
@@ -80,6 +88,7 @@ pub(crate) fn scale_in_candidate(facts: &Facts<'_>) -> Option<i64> {
             is_first_if(!facts.is_leader(*number)),
             is_first_if(observed.members_to_replace.contains(number)),
             is_first_if(is_cordoned(facts, *number)),
+            Reverse(voters_on_node(*number)),
             Reverse(voters_in_zone(*number)),
             Reverse(*number),
         )

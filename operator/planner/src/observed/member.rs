@@ -87,6 +87,8 @@ pub struct ObservedStatefulSet {
     pub quota: Option<u64>,
     /// Whether its pod template has the label that the client Service selects.
     pub serving: bool,
+    /// Whether it has no owner, as after a deletion with `--cascade=orphan`.
+    pub is_orphaned: bool,
     /// Whether it is scaled to zero.
     pub stopped: bool,
     /// Whether it is scaled to zero and its controller has caught up: it has no pod and will create none.
@@ -211,6 +213,7 @@ pub fn parse_stateful_set(set: &StatefulSet) -> ObservedStatefulSet {
         preconditions: ObjectVersion::of(&set.metadata),
         template,
         quota: parse_quota(set),
+        is_orphaned: set.owner_references().is_empty(),
         serving: is_serving(pod_metadata),
         stopped,
         fully_stopped: stopped

@@ -167,6 +167,8 @@ pub const RULES: &[Rule] = &[
     Rule::aside("CompactEarly", WithStatus(compact_early)),
     // Leadership is transferred away from a cordoned node before the pod is evicted.
     Rule::new("MoveLeadership", WithStatus(move_leadership)),
+    // An operation may be waiting for the quota or the volumes that retired PVCs hold.
+    Rule::aside("DeleteRetiredVolumes", ReadOnly(delete_retired_volumes)),
     // An operation may be waiting for a node, because existing pods have an anti-affinity that the spec no longer has.
     Rule::new(
         "UpdateCrowdingMembers",
@@ -179,7 +181,6 @@ pub const RULES: &[Rule] = &[
     Rule::new("ContinueOperation", WithStatus(continue_operation)),
     // From here on no operation is in progress. A cluster that should hibernate stops here, before it begins a new one.
     Rule::new("HibernateCluster", WithStatus(stop_or_start_members)),
-    Rule::new("DeleteRetiredVolumes", ReadOnly(delete_retired_volumes)),
     Rule::new("ReplaceMember", WithStatus(replace_member)),
     // No pod or PVC is created while the databases exceed the spec's volume size or quota.
     Rule::new("RefuseSmallSizes", WithStatus(refuse_small_sizes)),

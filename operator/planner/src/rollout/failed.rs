@@ -1,5 +1,6 @@
 //! Gives the current spec to members that do not run, outside of the rolling update.
 
+use crate::facts::held::{PodKind, held_spec};
 use crate::message::Reason;
 use crate::{observed::pod::ObservedPod, safety::allows};
 use contract::Action;
@@ -51,9 +52,13 @@ fn may_restart(facts: &Facts<'_>, number: i64) -> bool {
 
 /// Whether a member fails with its current pod, possibly only for now.
 fn is_failing(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> bool {
+    // A new member that has the held settings may wait a moment for its volume.
+    let is_joining_held = !facts.is_voter(number)
+        && facts.observed.has_quorum()
+        && held_spec(facts, PodKind::Member).is_some();
     let has_pod_problem =
         unready_pod(facts, number, member).is_some_and(|pod| pod.problem.is_some());
-    has_pod_problem || is_stuck(facts, number, member)
+    (has_pod_problem && !is_joining_held) || is_stuck(facts, number, member)
 }
 
 /// Whether the spec holds back the update of a member that only waits for its drained node. Otherwise draining node

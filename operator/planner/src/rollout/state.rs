@@ -1,5 +1,6 @@
 //! The state of the rolling update: which member is next, or why none is.
 
+use crate::facts::updates::canary;
 use crate::message::Reason;
 use crds::{EtcdClusterStatus, status::Halted};
 use succession::text::find_problem;
@@ -187,8 +188,7 @@ fn reverted_members(facts: &Facts<'_>, voters: &[i64], outdated: &[i64]) -> Vec<
         .collect()
 }
 
-/// Makes the other members wait after the first updated one, as `spec.update.canary` says. A member that joins
-/// meanwhile has the new spec too, but does not shorten the wait.
+/// Makes the other members wait after the first updated one, as `spec.update.canary` says.
 pub(crate) fn canary_wait(
     facts: &Facts<'_>,
     voters: &[i64],
@@ -197,13 +197,8 @@ pub(crate) fn canary_wait(
     if !reverted_members(facts, voters, outdated).is_empty() {
         return None;
     }
+    let (ready_since, canary_number) = canary(facts, voters, outdated)?;
     let canary = &facts.observed.spec.update.canary;
-    let updated = voters.iter().filter(|number| !outdated.contains(number));
-    let ready_times = updated.filter_map(|number| {
-        let pod = facts.observed.members.get(number)?.pod.as_ref()?;
-        Some((pod.readiness_changed_at?, *number))
-    });
-    let (ready_since, canary_number) = ready_times.min()?;
     let member = facts.observed.names.member(canary_number);
     if canary.pause_after_canary {
         let message = format!(

@@ -1,6 +1,7 @@
 //! The conditions in the status of a cluster.
 
 use crate::message::Reason;
+use crate::status::spread::spread_condition;
 use crds::{
     EtcdClusterStatus,
     status::{OperationType, condition},
@@ -91,7 +92,7 @@ pub(crate) fn build_conditions(
             // The condition Ready. Hibernation is the desired state, so tools that wait for it must not wait forever.
             condition_state(true, Reason::Hibernated, HIBERNATED)
         } else {
-            ready_condition(facts, is_settled, cause, &ready_summary)
+            ready_condition(facts, status, is_settled, cause, &ready_summary)
         },
         reconciling_condition(facts, stalled.is_some(), work),
         match stalled {
@@ -105,13 +106,14 @@ pub(crate) fn build_conditions(
             condition_state(
                 false,
                 Reason::MembersNotReady,
-                describe_unready(status, &ready_summary),
+                describe_unready(facts, status, &ready_summary),
             )
         },
         cluster_id_condition(facts),
         alarms_condition(facts),
         (is_updated, update_reason),
         certificates_condition(facts),
+        spread_condition(facts, status),
     ];
 
     let other_controllers_conditions = observed
@@ -195,6 +197,7 @@ fn overdue_work(
 
 fn ready_condition(
     facts: &Facts<'_>,
+    status: &EtcdClusterStatus,
     is_settled: bool,
     cause: Option<&ConditionReason>,
     ready_summary: &str,
@@ -202,14 +205,34 @@ fn ready_condition(
     if is_settled && are_all_ready(facts) && is_available(facts) {
         return condition_state(true, Reason::AllMembersReady, ready_summary);
     }
-    match cause {
-        Some(cause) => condition_state(
+    let Some(cause) = cause else {
+        return condition_state(
             false,
-            cause.reason,
-            format!("{ready_summary}; {}", cause.message),
-        ),
-        None => condition_state(false, Reason::MembersNotReady, ready_summary),
-    }
+            Reason::MembersNotReady,
+            describe_unready(facts, status, ready_summary),
+        );
+    };
+
+    // The count is shown only if it is a reason. The scheduler's is shown at once, long before it stalls the cluster.
+    let count =
+        (status.ready_replicas < facts.observed.spec.replicas).then(|| ready_summary.to_owned());
+    let unscheduled = facts.observed.members.iter().find_map(|(number, member)| {
+        let pod = member.pod.as_ref().filter(|pod| pod.node.is_none())?;
+        let problem = pod
+            .problem
+            .as_ref()
+            .filter(|problem| !cause.message.contains(*problem))?;
+        Some(format!(
+            "{} is {problem}",
+            facts.observed.names.member(*number)
+        ))
+    });
+    let parts: Vec<String> = count
+        .into_iter()
+        .chain([cause.message.clone()])
+        .chain(unscheduled)
+        .collect();
+    condition_state(false, cause.reason, parts.join("; "))
 }
 
 /// What the operator is busy with. A failed step and an overdue operation take precedence over the verdict.
@@ -367,12 +390,19 @@ fn describe_unavailable(facts: &Facts<'_>) -> String {
     }
 }
 
-fn describe_unready(status: &EtcdClusterStatus, ready_summary: &str) -> String {
+fn describe_unready(facts: &Facts<'_>, status: &EtcdClusterStatus, ready_summary: &str) -> String {
+    let summary = if status.ready_replicas < facts.observed.spec.replicas {
+        ready_summary
+    } else if facts.observed.alarms.is_empty() {
+        "a member is joining or leaving"
+    } else {
+        "an alarm is active"
+    };
     let problems = status.members.iter().filter_map(|member| {
         let message = member.message.as_ref()?;
         Some(format!("{}: {message}", member.name))
     });
-    let parts: Vec<String> = std::iter::once(ready_summary.to_owned())
+    let parts: Vec<String> = std::iter::once(summary.to_owned())
         .chain(problems)
         .collect();
     parts.join("; ")

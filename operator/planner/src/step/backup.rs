@@ -4,14 +4,13 @@ use std::{fmt::Debug, time::Duration};
 
 use crds::{
     EtcdBackup, EtcdRestore,
-    backup::Moment,
     requests::{BackupPhase, RestorePhase, Undo},
 };
 use jiff::Timestamp;
 use kube::ResourceExt;
 
 use crate::{
-    archive::Location,
+    archive::Origin,
     event::EventType,
     metadata::ObjectVersion,
     observed::backups::{Progress, Task},
@@ -45,6 +44,10 @@ pub enum BackupStep {
     DeleteArchiver(ObjectVersion),
     /// Add (`true`) or remove the finalizer that delays the cluster's deletion until its final backup.
     SetFinalizer(bool),
+    /// Remove that finalizer without the final backup, for this cause.
+    SkipFinalBase(&'static str),
+    /// Create the pod with this name, which shows whether the restored member with this number finds a node.
+    CheckPlacement(String, i64),
     /// Create the pod with this name, which finds out whether the archive has a backup.
     CheckArchive(String),
     /// Create the pod with this name, which takes a base backup.
@@ -53,10 +56,8 @@ pub enum BackupStep {
     StartRestore {
         /// The number of the member.
         member: i64,
-        /// The archive.
-        from: Location,
-        /// The point in time to restore.
-        to: Moment,
+        /// The data.
+        from: Origin,
         /// Whether to keep the newest users in the archive instead of those at that point in time.
         keep_users: bool,
     },
@@ -99,6 +100,8 @@ impl BackupStep {
             Self::WriteArchiver => "WriteArchiver",
             Self::DeleteArchiver(_) => "DeleteArchiver",
             Self::SetFinalizer(_) => "SetFinalizer",
+            Self::SkipFinalBase(_) => "SkipFinalBase",
+            Self::CheckPlacement(..) => "CheckPlacement",
             Self::CheckArchive(_) => "CheckArchive",
             Self::StartBackup(_) => "StartBackup",
             Self::StartRestore { .. } => "StartRestore",
@@ -128,6 +131,12 @@ impl BackupStep {
                     "BackupFailed",
                     format!("EtcdBackup {}: {message}", backup.name_any()),
                 ))
+            }
+            Self::SkipFinalBase(cause) => {
+                let note = format!(
+                    "the cluster is deleted without a last base, because {cause}. Its PVCs stay"
+                );
+                Some((EventType::Warning, "FinalBaseSkipped", note))
             }
             Self::ReportRestore(restore) => {
                 let (kind, reason) = match restore.phase() {

@@ -2,8 +2,8 @@
 //!
 //! The data PVC owns the WAL PVC, so Kubernetes keeps and deletes the two together.
 
+use crate::facts::volumes::are_volumes_expendable;
 use crate::message::Reason;
-use crds::cluster::RetainPolicy;
 
 use crate::{
     facts::Facts,
@@ -24,7 +24,7 @@ pub(crate) fn all_volumes<'a>(facts: &Facts<'a>) -> impl Iterator<Item = (i64, &
 
 /// Steps that make the PVCs' owner references match `spec.storage.retain.onDelete`.
 fn owner_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
-    let owned = facts.observed.spec.storage.retain.on_delete == RetainPolicy::Delete;
+    let owned = are_volumes_expendable(facts);
     let mismatched = all_volumes(facts).filter(move |(_, volume)| volume.owned != owned);
     mismatched.map(move |(member, volume)| {
         Step::Volume(VolumeStep::OwnVolume {
@@ -37,7 +37,7 @@ fn owner_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
 
 /// Steps for PVCs that would be deleted with the cluster although the spec retains them.
 pub(crate) fn retention_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
-    let should_retain = facts.observed.spec.storage.retain.on_delete == RetainPolicy::Retain;
+    let should_retain = !are_volumes_expendable(facts);
     owner_steps(facts).filter(move |_| should_retain)
 }
 
@@ -51,9 +51,11 @@ pub(crate) fn are_volumes_retained(facts: &Facts<'_>) -> bool {
     retention_steps(facts).next().is_none()
 }
 
-/// Removes the owner references of PVCs that the spec retains.
+/// Removes the owner references of PVCs that must stay. In a deletion it also adds those of PVCs that may go.
 pub(crate) fn keep_volumes(facts: &Facts<'_>) -> Option<Verdict> {
-    owner_verdict(first_not_deferred(facts, retention_steps(facts))?)
+    let steps =
+        owner_steps(facts).filter(|_| facts.observed.deleting || !are_volumes_expendable(facts));
+    owner_verdict(first_not_deferred(facts, steps)?)
 }
 
 /// Adds or removes the PVCs' owner references, as the spec says.

@@ -18,7 +18,10 @@ use crate::{
 /// Steps that delete the retired PVCs whose retention is over.
 pub(crate) fn expired_volume_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
     let retired = facts.observed.retired.iter();
-    let due = retired.filter(|(_, volume)| !volume.deleting && is_retention_over(facts, volume));
+    // Until its other objects are gone, the PVC is what shows that its member has left.
+    let due = retired.filter(|(member, volume)| {
+        !volume.deleting && !facts.has_objects(**member) && is_retention_over(facts, volume)
+    });
     due.map(|(member, volume)| {
         Step::Volume(VolumeStep::DeleteVolume {
             member: *member,

@@ -274,6 +274,7 @@ fn random_member(random: &mut RandomBytes, number: i64) -> ObservedMember {
 fn inconsistent_member(random: &mut RandomBytes, number: i64) -> ObservedMember {
     ObservedMember {
         stateful_set: random.maybe(|random| ObservedStatefulSet {
+            is_orphaned: false,
             preconditions: random_object_version(random, "set"),
             template: template_of(random.pick(&[CURRENT_SPEC, OLDER_OPERATOR, OLDER_SPEC])),
             // Larger than the default quota of the spec, so an update would lower it.
@@ -416,6 +417,7 @@ fn random_member_status(random: &mut RandomBytes, number: i64, now: Timestamp) -
         version: None,
         db_size: None,
         node: random.maybe(|random| format!("node-{}", random.below(2))),
+        zone: None,
         drain_reason: None,
         down_since: random
             .maybe(|random| Time(now - SignedDuration::from_mins(random.below(20).into()))),

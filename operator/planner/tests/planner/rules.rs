@@ -406,18 +406,18 @@ const TABLES: &[TruthTable] = &[
                 },
                 step("Wait").reconciling("Deleting"),
             ),
-            // The API server refuses the backup pod, so the finalizer is removed without a final backup.
+            // The API server refuses the backup pod, which is retried.
             (
                 |observed| {
                     delete_with_final_backup(observed, 1);
                     defer_step(observed, "StartBackup");
                 },
-                step("SetFinalizer").reconciling("Deleting"),
+                step("Wait").stalled("FinalBaseFailed"),
             ),
             // The final backup times out 15 minutes after the deletion.
             (
                 |observed| delete_with_final_backup(observed, 16),
-                step("SetFinalizer").reconciling("Deleting"),
+                step("SkipFinalBase").reconciling("Deleting"),
             ),
         ],
     },
@@ -1202,6 +1202,37 @@ const TABLES: &[TruthTable] = &[
         ],
     },
     TruthTable {
+        rule: "DeleteRetiredVolumes",
+        rows: &[
+            (no_change, NO_DECISION),
+            (
+                |observed| add_retired_volume(observed, "Shrink", 0),
+                step("DeleteVolume").reconciling("Arranging"),
+            ),
+            (
+                |observed| {
+                    add_retired_volume(observed, "Shrink", 0);
+                    observed.spec.storage.retain.on_scale_down = RetainPolicy::Retain;
+                },
+                NO_DECISION,
+            ),
+            // The last argument is the hours since the PVC was retired. A PVC is kept for 24 hours after a replacement,
+            // and for ever after a recovery.
+            (
+                |observed| add_retired_volume(observed, "Replace", 23),
+                NO_DECISION,
+            ),
+            (
+                |observed| add_retired_volume(observed, "Replace", 25),
+                step("DeleteVolume").reconciling("Arranging"),
+            ),
+            (
+                |observed| add_retired_volume(observed, "Recover", 900),
+                NO_DECISION,
+            ),
+        ],
+    },
+    TruthTable {
         rule: "UpdateCrowdingMembers",
         rows: &[
             (no_change, NO_DECISION),
@@ -1311,37 +1342,6 @@ const TABLES: &[TruthTable] = &[
             (
                 |observed| observed.spec.hibernated = true,
                 step("ScaleSet").reconciling("Stopping"),
-            ),
-        ],
-    },
-    TruthTable {
-        rule: "DeleteRetiredVolumes",
-        rows: &[
-            (no_change, NO_DECISION),
-            (
-                |observed| add_retired_volume(observed, "Shrink", 0),
-                step("DeleteVolume").reconciling("Arranging"),
-            ),
-            (
-                |observed| {
-                    add_retired_volume(observed, "Shrink", 0);
-                    observed.spec.storage.retain.on_scale_down = RetainPolicy::Retain;
-                },
-                NO_DECISION,
-            ),
-            // The last argument is the hours since the PVC was retired. A PVC is kept for 24 hours after a replacement,
-            // and for ever after a recovery.
-            (
-                |observed| add_retired_volume(observed, "Replace", 23),
-                NO_DECISION,
-            ),
-            (
-                |observed| add_retired_volume(observed, "Replace", 25),
-                step("DeleteVolume").reconciling("Arranging"),
-            ),
-            (
-                |observed| add_retired_volume(observed, "Recover", 900),
-                NO_DECISION,
             ),
         ],
     },

@@ -1,7 +1,9 @@
 //! What must last when another tool recreates the EtcdCluster. The PVCs own the CAs too, and have the list of completed
 //! restores. An annotation tells a copy of the EtcdCluster to wait for them.
 
+use crds::quantity;
 use crds::{EtcdCluster, cluster::DEFAULT_VOLUME_SIZE};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::{
     Resource,
     api::core::v1::{PersistentVolumeClaim, Secret},
@@ -25,16 +27,21 @@ const FORMER_DEFAULT_GIB: u64 = 8;
 
 impl Objects {
     /// A manifest without a size gets today's default when it replaces its object. No member is replaced for that.
+    /// While a PVC has that default, though, the user reverts a change.
     pub fn keep_former_default_size(&self, cluster: &mut EtcdCluster, names: &Names) {
         let size = &mut cluster.spec.storage.size.0;
-        let mut volumes = self
+        let volumes = self
             .data_volumes(names)
             .map(|pvc| parse_pvc(pvc, &names.uid));
+        let sizes: Vec<u64> = volumes
+            .filter(|volume| volume.retired_by.is_none())
+            .map(|volume| volume.size.unwrap_or(volume.requested_bytes))
+            .collect();
+        let default =
+            quantity::bytes(&Quantity(DEFAULT_VOLUME_SIZE.to_owned())).unwrap_or_default();
         if size == DEFAULT_VOLUME_SIZE
-            && volumes.any(|volume| {
-                volume.retired_by.is_none()
-                    && volume.size.unwrap_or(volume.requested_bytes) == FORMER_DEFAULT_GIB << 30
-            })
+            && sizes.contains(&(FORMER_DEFAULT_GIB << 30))
+            && !sizes.contains(&default)
         {
             *size = format!("{FORMER_DEFAULT_GIB}Gi");
         }

@@ -108,6 +108,7 @@ impl World {
                 {
                     continue;
                 }
+                (None, "--version") if pod["spec"]["nodeName"].is_null() => continue,
                 (None, _) => None,
                 // The archiver keeps running, and takes the first base of an empty archive.
                 (Some("Running"), "run")

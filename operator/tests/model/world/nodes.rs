@@ -20,6 +20,8 @@ pub struct Nodes {
     has_local_volumes: bool,
     /// The node of each volume, by the UID of its PVC.
     volume_nodes: BTreeMap<String, String>,
+    /// Whether the nodes have room only for the small pods of backups.
+    pub are_full: bool,
 }
 
 impl Nodes {
@@ -59,6 +61,13 @@ fn has_anti_affinity(pod: &Value, other: &Value, terms_field: &str) -> bool {
     })
 }
 
+/// Whether the pod's node affinity admits this node. The model knows one expression, which lists host names.
+fn matches_node_affinity(pod: &Value, node: &str) -> bool {
+    let term = &pod["spec"]["affinity"]["nodeAffinity"][REQUIRED]["nodeSelectorTerms"][0];
+    let names = term["matchExpressions"][0]["values"].as_array();
+    names.is_none_or(|names| names.contains(&json!(node)))
+}
+
 /// The node that a pod is bound to.
 pub fn node_of(pod: &Value) -> String {
     string_of(&pod["spec"]["nodeName"])
@@ -93,14 +102,14 @@ impl World {
 
     /// Schedules a pod. Returns `None` if its PVC is pending, its volume's node is unusable, or no node fits.
     pub fn schedule(&mut self, pod: &Value) -> Option<String> {
-        let pvc = self.store.pvc(&data_pvc_of(pod));
         if self.has_pending_pvc(pod) {
             return None;
         }
-        let pvc_uid = pvc.map(|pvc| string_of(&pvc["metadata"]["uid"]));
-        let volume_node = pvc_uid
-            .as_ref()
-            .and_then(|uid| self.nodes.volume_nodes.get(uid))
+        let pvcs = pvcs_of(pod).filter_map(|name| self.store.pvc(&name));
+        let pvc_uids: Vec<String> = pvcs.map(|pvc| string_of(&pvc["metadata"]["uid"])).collect();
+        let volume_node = pvc_uids
+            .iter()
+            .find_map(|uid| self.nodes.volume_nodes.get(uid))
             .cloned();
         let usable = self.usable_nodes(volume_node.as_ref());
 
@@ -113,8 +122,11 @@ impl World {
                 .cloned()
                 .collect::<Vec<_>>()
         };
+        let is_small = pod["spec"]["containers"][0]["resources"]["requests"]["cpu"] == "50m";
         let node = usable
             .into_iter()
+            .filter(|node| matches_node_affinity(pod, node))
+            .filter(|_| is_small || !self.nodes.are_full)
             .filter(|node| {
                 pods_on(node).into_iter().all(|other| {
                     !has_anti_affinity(pod, &other, REQUIRED)
@@ -131,7 +143,9 @@ impl World {
             })?;
 
         if self.nodes.has_local_volumes {
-            self.nodes.volume_nodes.insert(pvc_uid?, node.clone());
+            self.nodes
+                .volume_nodes
+                .extend(pvc_uids.into_iter().map(|uid| (uid, node.clone())));
         }
         Some(node)
     }

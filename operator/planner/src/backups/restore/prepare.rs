@@ -1,6 +1,15 @@
 //! The first half of a restore: it begins, and fills the new PVC while the old cluster serves.
 
 use crate::message::Reason;
+use crate::{archive::Origin, backups::origin::Source};
+use crate::{
+    backups::{origin::earlier_moment_warning, restore::placement_pod_name},
+    facts::{
+        held::{PodKind, held_spec},
+        members::{is_available, running_pod},
+        updates::needs_update,
+    },
+};
 use std::time::Duration;
 
 use contract::backup::{BaseInfo, Restored};
@@ -47,7 +56,7 @@ pub(crate) fn prepare_restore(facts: &Facts<'_>) -> Option<Verdict> {
     {
         return version_problem(facts)
             .map(Verdict::from)
-            .or_else(|| Some(bootstrap(facts, source.attempt, restore.as_ref())));
+            .or_else(|| Some(bootstrap(facts, source, restore.as_ref())));
     }
     if facts.observed.backups.unreadable.is_some() {
         return None;
@@ -72,11 +81,21 @@ pub(crate) fn prepare_restore(facts: &Facts<'_>) -> Option<Verdict> {
 }
 
 /// The next step of restoring a new cluster from a backup. A failure stalls the cluster while the restore is retried.
-fn bootstrap(facts: &Facts<'_>, attempt: String, restore: Option<&Restore<'_>>) -> Verdict {
+fn bootstrap(facts: &Facts<'_>, source: Source, restore: Option<&Restore<'_>>) -> Verdict {
     let observed = facts.observed;
+    let (work, remedy) = match source.from {
+        Origin::Archive(..) => (
+            "restoring the first member from the backup",
+            "choose the archive and the moment in spec.bootstrap.restore",
+        ),
+        Origin::Upload(_) => (
+            "restoring the first member from the snapshot that 'kubectl cairn import' uploads",
+            "run 'kubectl cairn import' again",
+        ),
+    };
     let step = match restore {
         Some(restore) => restore.prepare().unwrap_or(Step::Wait),
-        None => begin_restore(facts, attempt, None),
+        None => begin_restore(facts, source.attempt, None),
     };
     let task = current_task_pod_name(facts).and_then(|pod| observed.backups.tasks.get(&pod));
     let task_error = task.and_then(|task| task.result::<Restored>(observed.now)?.err());
@@ -88,9 +107,8 @@ fn bootstrap(facts: &Facts<'_>, attempt: String, restore: Option<&Restore<'_>>) 
         .as_ref()
         .or(refused.map(|refused| &refused.message))
     {
-        let message = format!(
-            "{error}. Correct what the message names, or choose the archive and the moment in spec.bootstrap.restore; the restore is retried"
-        );
+        let message =
+            format!("{error}. Correct what the message names, or {remedy}; the restore is retried");
         return Verdict {
             step,
             ..Verdict::stalled(Reason::RestoreFailed, message)
@@ -99,11 +117,7 @@ fn bootstrap(facts: &Facts<'_>, attempt: String, restore: Option<&Restore<'_>>) 
     let problem = task
         .filter(|task| task.ended.is_none())
         .and_then(|task| task.pod.problem.as_deref());
-    Verdict::working(
-        step,
-        Reason::Restoring,
-        with_detail("restoring the first member from the backup", problem),
-    )
+    Verdict::working(step, Reason::Restoring, with_detail(work, problem))
 }
 
 /// The step that begins a restore into a new member's PVC. `request` is `None` for the bootstrap of a new cluster.
@@ -244,9 +258,15 @@ impl Restore<'_> {
                     "there is no certificate for {host}: see the condition TLSReady and spec.tls"
                 )))
             }
-            (Some(Ok(restored)), _) => Some(self.advance(RestorePhase::Stopping, |progress| {
-                progress.restored = Some(restored)
-            })),
+            (Some(Ok(_)), Some(_)) if !self.has_place() => self.await_place(),
+            (Some(Ok(mut restored)), _) => {
+                restored.warnings.extend(
+                    earlier_moment_warning(self.facts).filter(|_| self.progress().is_bootstrap),
+                );
+                Some(self.advance(RestorePhase::Stopping, |progress| {
+                    progress.restored = Some(restored)
+                }))
+            }
             // A failure ends an EtcdRestore. The bootstrap of a new cluster, which has no request, is retried.
             (Some(Err(error)), Some(_)) => Some(self.fail_restore(&error)),
             (Some(Err(_)), None) => {
@@ -255,15 +275,13 @@ impl Restore<'_> {
             }
             // The pod has no result yet, or has not been started.
             (None, request) => {
-                let (from, to) = match request.map(|request| requested_moment(self.facts, request))
-                {
-                    Some(Ok(to)) => (
+                let from = match request.map(|request| requested_moment(self.facts, request)) {
+                    Some(Ok(to)) => Origin::Archive(
                         Location::of_backup(&observed.names, observed.spec.backup.as_ref()?),
                         to,
                     ),
                     Some(Err(error)) => return Some(self.fail_restore(&error)),
-                    None => pending_bootstrap_source(self.facts)
-                        .map(|source| (source.from, source.to))?,
+                    None => pending_bootstrap_source(self.facts)?.from,
                 };
 
                 let keep_users = request.is_some_and(|request| request.spec.keep_users);
@@ -279,13 +297,56 @@ impl Restore<'_> {
                     Some(BackupStep::StartRestore {
                         member,
                         from,
-                        to,
                         keep_users,
                     }),
                     &message,
                 )
             }
         }
+    }
+
+    /// Whether the old members may stop: a node is known to take the new one, or they serve no client anyway.
+    fn has_place(&self) -> bool {
+        let (facts, number) = (self.facts, self.staged.member);
+        let names = &facts.observed.names;
+        let node_of_task =
+            |name: String| facts.observed.backups.tasks.get(&name)?.pod.node.as_ref();
+
+        // An old member with the same settings leaves just the room that is needed.
+        let volume_node = node_of_task(names.restore_pod(number));
+        let is_held = held_spec(facts, PodKind::Member).is_some();
+        let mut old_pods = self
+            .old_members()
+            .filter_map(|(_, member)| running_pod(member));
+        let gets_old_place = old_pods.any(|pod| {
+            pod.node.as_ref() == volume_node && (is_held || !needs_update(facts, &pod.template))
+        });
+
+        gets_old_place
+            || node_of_task(names.placement_pod(number)).is_some()
+            || !is_available(facts)
+    }
+
+    /// Asks the scheduler for a node, with a pod that needs the same as the new member.
+    fn await_place(&self) -> Option<Step> {
+        let observed = self.facts.observed;
+        let pod = placement_pod_name(self.facts)?;
+        let outcome = observed
+            .backups
+            .tasks
+            .get(&pod)
+            .and_then(|task| task.outcome(observed.now));
+        if let Some(Err(error)) = outcome {
+            return Some(self.fail_restore(&format!(
+                "no node takes the restored member, so no member was stopped: {error}"
+            )));
+        }
+        let start = BackupStep::CheckPlacement(pod.clone(), self.staged.member);
+        self.start_or_report_task(
+            &pod,
+            Some(start),
+            "looking for a node for the restored member",
+        )
     }
 
     /// The result of the task in this pod; `None` until it has ended.

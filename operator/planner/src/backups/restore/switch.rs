@@ -116,16 +116,21 @@ impl Restore<'_> {
     /// The phase Stopping: the next step, and the message for the status.
     fn stop_old_members(&self) -> (Step, String) {
         let facts = self.facts;
-        // The restore pod is deleted first, because a sidecar in it would keep the new member's volume attached.
-        let pod = facts.observed.names.restore_pod(self.staged.member);
-        let task = facts
-            .observed
-            .backups
-            .tasks
-            .get(&pod)
-            .filter(|task| !task.pod.deleting);
-        let delete_restore_pod =
-            task.map(|task| BackupStep::DeleteTask(pod, task.pod.preconditions.clone()).into());
+        // The restore's pods are deleted first, because a sidecar in one would keep the new member's volume attached.
+        let names = &facts.observed.names;
+        let pods = [
+            names.restore_pod(self.staged.member),
+            names.placement_pod(self.staged.member),
+        ];
+        let delete_restore_pod = pods.into_iter().find_map(|pod| {
+            let task = facts
+                .observed
+                .backups
+                .tasks
+                .get(&pod)
+                .filter(|task| !task.pod.deleting)?;
+            Some(BackupStep::DeleteTask(pod, task.pod.preconditions.clone()).into())
+        });
         let stop = delete_restore_pod.or_else(|| {
             self.old_members()
                 .find_map(|(number, member)| stop_member(number, member))

@@ -1,0 +1,86 @@
+//! Which settings a new pod gets while an update is held back. Otherwise a replacement, a restore or the archiver would
+//! go around the pause, the maintenance window and the canary.
+
+use crds::{
+    EtcdClusterSpec, EtcdClusterStatus,
+    cluster::{EtcdSettings, Image, PodSettings},
+};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Facts,
+    members::{are_all_ready, leaving_member, live_stateful_set},
+    updates::{canary, outdated_members, update_hold_reason},
+};
+use crate::time::saturating_add;
+
+/// What a pod is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PodKind {
+    /// A new member, or a pod that prepares its volume. It has the new settings unless the spec holds them back.
+    Member,
+    /// The archiver, or a task. It gets the new settings after all members.
+    Backup,
+}
+
+/// The content of `status.appliedSettings`.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct Applied {
+    version: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    image: Option<Image>,
+    etcd: EtcdSettings,
+    pod: PodSettings,
+}
+
+/// Records the settings while all members are ready with them.
+pub(crate) fn record_applied_settings(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
+    let spec = &facts.observed.spec;
+    if are_all_ready(facts) && outdated_members(facts).is_empty() {
+        let applied = Applied {
+            version: facts.observed.version(),
+            image: spec.image.clone(),
+            etcd: spec.etcd.clone(),
+            pod: spec.pod.clone(),
+        };
+        status.applied_settings = serde_json::to_string(&applied).ok();
+    }
+}
+
+/// The spec for a new pod, with its version, if that is not the cluster's spec.
+pub fn held_spec(facts: &Facts<'_>, kind: PodKind) -> Option<EtcdClusterSpec> {
+    let observed = facts.observed;
+    // Only StatefulSets and the status count here, because the archiver is compared before members are queried.
+    let sets = || {
+        let members = observed.members.iter();
+        members.filter_map(|(number, member)| Some((*number, &live_stateful_set(member)?.template)))
+    };
+    sets().find(|(_, template)| template.spec_hash != observed.template.spec_hash)?;
+    if kind == PodKind::Member && !is_update_held(facts) {
+        return None;
+    }
+
+    // Once all that stay have the new version, the cluster may no longer admit the old one.
+    let applied: Applied = serde_json::from_str(observed.status.applied_settings.as_ref()?).ok()?;
+    let mut staying = sets()
+        .filter(|(number, _)| Some(*number) != leaving_member(&observed.status))
+        .peekable();
+    let is_admitted = staying.peek().is_none()
+        || staying.any(|(_, template)| template.version == applied.version);
+    is_admitted.then(|| EtcdClusterSpec {
+        version: Some(applied.version),
+        image: applied.image,
+        etcd: applied.etcd,
+        pod: applied.pod,
+        ..observed.spec.clone()
+    })
+}
+
+fn is_update_held(facts: &Facts<'_>) -> bool {
+    let settings = &facts.observed.spec.update.canary;
+    let outdated = outdated_members(facts);
+    let is_soaking = canary(facts, &facts.members_with_run_record(), &outdated).is_some_and(
+        |(ready_since, _)| facts.observed.now < saturating_add(ready_since, settings.soak_time()),
+    );
+    settings.pause_after_canary || is_soaking || update_hold_reason(facts, &outdated).is_some()
+}
