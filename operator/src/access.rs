@@ -11,8 +11,6 @@ pub mod observe;
 pub mod session;
 pub mod workers;
 
-use planner::message::Reason;
-use planner::observed::access::Change;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crds::{
@@ -41,14 +39,21 @@ use planner::{
     },
     desired::{Desired, certificates::secret_data, parse_object},
     event::EventType,
-    message::ConditionReason,
+    message::{ConditionReason, Reason},
     metadata::ObjectVersion,
     names::{ACCESS_FILES, ACCESS_FINALIZER},
-    observed::Observed,
+    observed::{Observed, access::Change},
 };
 use serde_json::json;
 use tracing::{info, warn};
 
+use self::{
+    observe::{
+        Memory, cluster_facts, connect_and_read_auth_store, list_users_or_roles, read_secrets,
+        read_settings,
+    },
+    session::{Connect, Session},
+};
 use crate::{
     Error,
     act::{
@@ -58,14 +63,6 @@ use crate::{
     etcd::Etcd,
     observe::observe as observe_cluster,
     reconcile::{Context, PassOutcome, object_reference},
-};
-
-use self::{
-    observe::{
-        Memory, cluster_facts, connect_and_read_auth_store, list_users_or_roles, read_secrets,
-        read_settings,
-    },
-    session::{Connect, Session},
 };
 
 /// The condition reasons that mean only that etcd is not queried at the moment, because it is down or paused.

@@ -12,24 +12,24 @@ mod migration;
 mod shared_objects;
 mod volumes;
 
+use std::fmt::Debug;
+
 use contract::backup::TAKE_ARCHIVE;
+use crds::{EtcdCluster, EtcdClusterStatus};
+use kube::Client;
+use mtls::issue::IssueFn;
 use planner::{
+    desired::Desired,
     facts::{
         Facts,
         held::{PodKind, held_spec},
     },
-    step::{SetStep, backup::BackupStep},
+    observed::Observed,
+    step::{SetStep, Step, backup::BackupStep},
 };
-use std::fmt::Debug;
-
-use crds::{EtcdCluster, EtcdClusterStatus};
-use kube::Client;
-use mtls::issue::IssueFn;
-use planner::{desired::Desired, observed::Observed, step::Step};
-
-use crate::{Error, etcd::Etcd, lease::LeaseDeadline};
 
 use self::api::write_status;
+use crate::{Error, etcd::Etcd, lease::LeaseDeadline};
 
 /// The result of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

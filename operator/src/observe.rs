@@ -12,17 +12,13 @@ mod nodes;
 mod objects;
 mod statuses;
 
-use contract::backup::TAKE_ARCHIVE;
-use planner::facts::{
-    Facts,
-    held::{PodKind, held_spec},
-};
 use std::{
     collections::{BTreeMap, BTreeSet},
     future::Future,
     time::Duration,
 };
 
+use contract::backup::TAKE_ARCHIVE;
 use crds::{EtcdCluster, quantity};
 use futures::future::join4;
 use jiff::Timestamp;
@@ -35,10 +31,15 @@ use mtls::connect::ConnectionSettings;
 use planner::{
     Settings,
     desired::{Desired, TemplateId},
+    facts::{
+        Facts,
+        held::{PodKind, held_spec},
+    },
     metadata::annotation,
     names::{self, Names},
-    observed::access::Password,
-    observed::{Failure, Observed, backups::Backups, certificates::text, member::Volume},
+    observed::{
+        Failure, Observed, access::Password, backups::Backups, certificates::text, member::Volume,
+    },
     pki::Pki,
     schedule::Maintenance,
 };

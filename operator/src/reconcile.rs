@@ -32,7 +32,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span, debug, error_span, field::Empty, info, warn};
 
-use crate::watched::Watched;
+use self::memory::ClusterState;
 use crate::{
     Error,
     act::{Executor, Outcome},
@@ -41,9 +41,8 @@ use crate::{
     lease::LeaseDeadline,
     observe::observe,
     telemetry::Telemetry,
+    watched::Watched,
 };
-
-use self::memory::ClusterState;
 
 /// Maximum number of passes in one reconciliation, so that other clusters get their turn.
 const MAX_PASSES: usize = 40;

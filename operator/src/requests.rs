@@ -13,8 +13,9 @@ use kube::{
 use planner::observed::requests::{NO_BACKUP_MESSAGE, Request};
 use tracing::warn;
 
-use crate::watched::Watched;
-use crate::{Error, act::api::write_request_status, lease::LeaseDeadline, observe::read};
+use crate::{
+    Error, act::api::write_request_status, lease::LeaseDeadline, observe::read, watched::Watched,
+};
 
 /// Helm and Flux create kinds in the order of the alphabet, so an EtcdBackup comes a moment before its cluster.
 const CLUSTER_GRACE: Duration = Duration::from_secs(5);

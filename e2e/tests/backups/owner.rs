@@ -1,7 +1,6 @@
 //! Under an operator, only the cluster that owns an archive writes to it.
 
 use contract::backup::{WRITER_VARIABLE, Writer};
-
 use e2e::process::wait_for_page;
 
 use super::{stores::start_archiver_with_status_port, *};
@@ -10,7 +9,7 @@ fn write_as(store: &mut Store, name: &str, takes_over: Option<&str>) {
     let writer = Writer {
         name: name.to_owned(),
         uid: "01234567".to_owned(),
-        is_site: false,
+        site: None,
         takes_over: takes_over.map(str::to_owned),
     };
     store

@@ -665,11 +665,6 @@ fn invalid_values_are_rejected_with_reason() {
         ),
         (
             CLUSTER_CHART,
-            "spec.defrag.schedule=daily",
-            &["/spec/defrag/schedule", "pattern"],
-        ),
-        (
-            CLUSTER_CHART,
             "spec.networkPolicy.from=all",
             &["/spec/networkPolicy", "from"],
         ),

@@ -21,8 +21,7 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use planner::{
     names::{CLIENT_PORT, METRICS_PORT, PEER_PORT, Side},
-    observed::Observed,
-    observed::access::Password,
+    observed::{Observed, access::Password},
     pki::{Certificate, Issuer, Pair, Pki, Port, PresentedCertificates},
 };
 use rustls_pki_types::ServerName;

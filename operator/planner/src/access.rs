@@ -5,10 +5,13 @@ pub mod plan;
 pub mod restored;
 pub mod settings;
 
-use crate::message::Reason;
 use crds::{EtcdClusterSpec, EtcdClusterStatus, status::condition::ACCESS_READY};
 
-use crate::{facts::members::is_access_applied, message::ConditionReason, observed::Observed};
+use crate::{
+    facts::members::is_access_applied,
+    message::{ConditionReason, Reason},
+    observed::Observed,
+};
 
 /// Why the cluster must not be reported as ready yet: its users, roles or access settings are still being applied.
 /// `None` if nothing is pending.

@@ -1,11 +1,10 @@
 //! Where the archive of a cluster is: in a bucket, or on a PVC.
 
-use crds::backup::Moment;
 use std::fmt;
 
 use crds::{
     EtcdClusterSpec,
-    backup::{Backup, BootstrapRestore, SecretRef},
+    backup::{Backup, BootstrapRestore, Moment, SecretRef},
 };
 
 use crate::{bucket::Bucket, names::Names};

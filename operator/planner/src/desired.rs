@@ -30,6 +30,10 @@ use k8s_openapi::{
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
+pub use self::{
+    compare::{has_desired_fields, hash},
+    template::TemplateId,
+};
 use crate::{
     Settings,
     desired::compare::annotate_desired_hash,
@@ -37,11 +41,6 @@ use crate::{
         CLASS_ANNOTATION, CLIENT_PORT, IDENTITY_ANNOTATION, MEMBER, METRICS_PORT, Names, PEER_PORT,
         SERVING_LABEL, SIZE_ANNOTATION, VOLUME_UID, WAL_VOLUME,
     },
-};
-
-pub use self::{
-    compare::{has_desired_fields, hash},
-    template::TemplateId,
 };
 
 /// Mount path of the PVC. The data directory is a subdirectory, because the root may contain `lost+found`.
@@ -142,7 +141,7 @@ pub(crate) fn to_json<T: Serialize>(object: &T) -> Value {
 }
 
 impl<'a> Desired<'a> {
-    /// The same with the result of [`held_spec`](crate::facts::held::held_spec).
+    /// The same with the result of `held_spec`.
     pub fn with_held(self, held: Option<&'a EtcdClusterSpec>) -> Self {
         Self {
             spec: held.unwrap_or(self.spec),
@@ -394,9 +393,10 @@ fn port(name: &str, port: i32) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use crds::cluster::{ExtraArg, LogLevel};
+
     use super::*;
     use crate::{desired::pods::SERVER_UID, names::SPEC_HASH};
-    use crds::cluster::{ExtraArg, LogLevel};
 
     fn settings() -> Settings {
         Settings {

@@ -1,5 +1,6 @@
 //! Facts derived from the observed state: membership, health and quorum.
 
+pub(crate) mod flags;
 pub mod held;
 pub mod members;
 pub(crate) mod ownership;

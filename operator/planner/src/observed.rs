@@ -10,7 +10,6 @@ pub mod requests;
 mod responses;
 mod site;
 
-use crate::message::Reason;
 use std::{
     borrow::Cow,
     collections::{BTreeMap, BTreeSet},
@@ -22,23 +21,22 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use kube::Resource;
 use proto::cairnpb::SiteStatus;
 
+use self::{
+    backups::Backups,
+    member::{ObservedMember, Volume},
+};
 use crate::{
     Settings,
     common::{Common, Kind, Relabel},
     desired::TemplateId,
     etcd::{Alarm, Hash, Member},
+    message::Reason,
     metadata::{ObjectVersion, annotation, is_adopted_orphan, is_labelled},
     names::{self, Names},
-    observed::access::Password,
-    observed::migration::ObservedMigration,
+    observed::{access::Password, migration::ObservedMigration},
     pki::Pki,
     schedule::Maintenance,
     versions,
-};
-
-use self::{
-    backups::Backups,
-    member::{ObservedMember, Volume},
 };
 
 /// The observed state of a cluster: the input of the planner.

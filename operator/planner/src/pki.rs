@@ -4,7 +4,6 @@
 //! A member never presents a certificate that another member does not trust yet. First all members trust a new CA, then
 //! it signs, and only then is the old CA removed. The operator verifies at each member that it has loaded new files.
 
-use crate::message::Reason;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
@@ -21,6 +20,7 @@ use sha2::{Digest, Sha256};
 use x509::X509;
 
 use crate::{
+    message::Reason,
     metadata::ObjectVersion,
     names::{Names, Side},
 };

@@ -18,10 +18,9 @@ mod standby;
 use crds::EtcdClusterStatus;
 
 use self::rules::decide;
-use crate::facts::held::record_applied_settings;
 use crate::{
     certificates::status::tls_status,
-    facts::Facts,
+    facts::{Facts, held::record_applied_settings},
     observed::Observed,
     ownership::conflicts::is_tls_mode_known,
     recovery::request::record_recovery_state,

@@ -215,6 +215,19 @@ mod tests {
     }
 
     #[test]
+    fn named_schedules_equal_their_fields() {
+        for (name, fields) in [
+            ("@hourly", "0 * * * *"),
+            ("@daily", "0 0 * * *"),
+            ("@weekly", "0 0 * * 7"),
+            ("@yearly", "0 0 1 1 *"),
+        ] {
+            let next = |cron| next_scheduled_time(cron, "Europe/Berlin", "2026-03-04T05:06:07Z");
+            assert_eq!(next(name), next(fields));
+        }
+    }
+
+    #[test]
     fn windows_open_and_close() {
         let window = |schedule: &str, duration: &str| MaintenanceWindow {
             schedule: schedule.into(),

@@ -4,8 +4,6 @@ pub(crate) mod conditions;
 pub(crate) mod passive_site;
 mod spread;
 
-use crate::facts::{members::running_pod, volumes::volume_mismatch};
-use crate::message::Reason;
 use std::collections::BTreeSet;
 
 use crds::{
@@ -23,12 +21,13 @@ use crate::{
         Facts,
         members::{
             are_all_ready, drain_reason, is_available, is_hibernated, is_ready, leaving_member,
-            ready_voter_count,
+            ready_voter_count, running_pod,
         },
         pods::pod_creation_failure,
         sites::is_migrating,
+        volumes::volume_mismatch,
     },
-    message::{normalize_message, truncate_message},
+    message::{Reason, normalize_message, truncate_message},
     observed::member::ObservedMember,
     rollout::state::{UpdateState, update_state},
     status::{

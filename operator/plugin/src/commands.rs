@@ -8,12 +8,11 @@ use jiff::Timestamp;
 use kube::{Resource, api::ListParams, core::NamespaceResourceScope};
 use serde::de::DeserializeOwned;
 
-use crate::import;
 use crate::{
     apply::{change_cluster, submit_and_wait},
     backups, changes,
     cli::{Cli, Command, DryRun, RecoverArgs, RestoreArgs, RotateArgs, Target, WaitFlags},
-    complete, etcdctl, explain, inspect, leader,
+    complete, etcdctl, explain, import, inspect, leader,
     members::{self, LiveStatuses, find_leader},
     migrate,
     recovery::{self, Recovery},

@@ -3,7 +3,7 @@
 use anyhow::{Result, bail};
 use crds::{
     EtcdCluster,
-    status::condition::{self, ACCESS_READY, RECONCILING, STALLED, TLS_READY},
+    status::condition::{self, ACCESS_READY, FAULT_TOLERANT, RECONCILING, STALLED, TLS_READY},
 };
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
@@ -85,14 +85,9 @@ pub fn needs_attention(condition: &Condition) -> bool {
     let is_true = condition.status == "True";
     match condition.type_.as_str() {
         STALLED | RECONCILING => is_true,
-        // The spec or the Kubernetes cluster has made these choices.
-        _ if matches!(
-            &*condition.reason,
-            "TLSDisabled" | "SingleMember" | "SharedZone"
-        ) =>
-        {
-            false
-        }
+        _ if condition.reason == "TLSDisabled" => false,
+        // Its other reasons are choices, or have a condition of their own.
+        FAULT_TOLERANT => condition.reason == "SharedNode",
         // The remaining conditions can be True and still report a warning or pending work in their reason.
         TLS_READY => !is_true || condition.reason != "CertificatesInUse",
         ACCESS_READY => !is_true || matches!(&*condition.reason, "KeysStale" | "LimitNeverMatches"),

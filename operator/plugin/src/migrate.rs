@@ -30,6 +30,7 @@ use planner::{
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use self::source::{Credential, Proposal, propose};
 use crate::{
     apply::{change_cluster, wait_for_goal},
     changes::{Change, annotation_patch},
@@ -40,8 +41,6 @@ use crate::{
     session::{Session, api_error},
     terminal::{print, print_note},
 };
-
-use self::source::{Credential, Proposal, propose};
 
 /// Creates the EtcdCluster that follows a StatefulSet, and lets the operator replace that. It reads and validates all
 /// before its first write, and may be run again.

@@ -1,13 +1,10 @@
 //! Observes a cluster's EtcdUsers and EtcdRoles, their Secrets, and the users and roles in etcd.
 
-use planner::message::Reason;
-use planner::observed::access::{Password, PasswordCheck, Store, Version};
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use crds::{
     EtcdUser,
-    users::CERTIFICATE_KEYS,
-    users::{ROOT, SecretKeyRef},
+    users::{CERTIFICATE_KEYS, ROOT, SecretKeyRef},
 };
 use http::Request;
 use jiff::{SignedDuration, Timestamp};
@@ -22,21 +19,24 @@ use planner::{
         },
     },
     desired::access::ACCESS_VOLUME,
-    message::ConditionReason,
+    message::{ConditionReason, Reason},
     metadata::{ObjectVersion, is_labelled},
     names::{ACCESS_FILES, CLUSTER},
-    observed::{Observed, certificates::text},
+    observed::{
+        Observed,
+        access::{Password, PasswordCheck, Store, Version},
+        certificates::text,
+    },
     pki::Certificate,
 };
 use serde_json::Value;
 
+use super::session::{Connect, Session};
 use crate::{
     Error,
     act::api::MANAGER,
     observe::{list, read, with_timeout},
 };
-
-use super::session::{Connect, Session};
 
 /// Maximum length of a password in bytes: bcrypt takes no more.
 const MAX_PASSWORD_BYTES: usize = 72;

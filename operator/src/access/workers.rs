@@ -42,14 +42,13 @@ use tokio::{
 };
 use tracing::{Instrument, error_span, warn};
 
-use crate::watched::Watched;
+use super::{observe::Memory, run_pass, session::Connect};
 use crate::{
     Error,
     etcd::Etcd,
     reconcile::{Context, IDLE_INTERVAL, PassOutcome, add_jitter},
+    watched::Watched,
 };
-
-use super::{observe::Memory, run_pass, session::Connect};
 
 /// Maximum number of passes in a row, so that other clusters get their turn.
 const MAX_PASSES: usize = 20;

@@ -19,9 +19,8 @@ use planner::{
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
-use crate::{Error, etcd::Etcd, lease::LeaseDeadline};
-
 use super::{Executor, Outcome};
+use crate::{Error, etcd::Etcd, lease::LeaseDeadline};
 
 /// The operator's field manager name.
 pub const MANAGER: &str = "cairn-operator";

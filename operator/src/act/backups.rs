@@ -19,12 +19,11 @@ use planner::{
 };
 use serde_json::{Value, json};
 
-use crate::{Error, etcd::Etcd};
-
 use super::{
     Executor, Outcome,
     api::{Namespaced, with_preconditions, write_request_status},
 };
+use crate::{Error, etcd::Etcd};
 
 impl<E: Etcd> Executor<'_, E> {
     #[expect(

@@ -23,9 +23,8 @@ use planner::{
 };
 use serde_json::{Map, Value, json};
 
-use crate::{Error, etcd::Etcd};
-
 use super::{Executor, Outcome, api::with_preconditions};
+use crate::{Error, etcd::Etcd};
 
 /// Kubernetes' type of a Secret with a certificate and its key.
 const TLS_SECRET_TYPE: &str = "kubernetes.io/tls";

@@ -5,12 +5,11 @@ use std::future::Future;
 use planner::{names::DEFRAGMENTED, observed::Observed, step::EtcdStep};
 use serde_json::json;
 
+use super::{Executor, Outcome, api::within_lease};
 use crate::{
     Error,
     etcd::{CallOutcome, Etcd},
 };
-
-use super::{Executor, Outcome, api::within_lease};
 
 impl<E: Etcd> Executor<'_, E> {
     pub(super) async fn change_etcd(

@@ -18,9 +18,8 @@ use planner::{
 };
 use serde_json::{Value, json};
 
-use crate::{Error, etcd::Etcd};
-
 use super::{Executor, Outcome, api::with_preconditions};
+use crate::{Error, etcd::Etcd};
 
 impl<E: Etcd> Executor<'_, E> {
     /// Executes a step for the ConfigMap with a member's bootstrap record.

@@ -20,12 +20,11 @@ use planner::{
 };
 use serde_json::{Value, json};
 
-use crate::{Error, etcd::Etcd};
-
 use super::{
     Executor, Outcome,
     api::{api_error, merge_params, post_params, within_lease},
 };
+use crate::{Error, etcd::Etcd};
 
 impl<E: Etcd> Executor<'_, E> {
     pub(super) async fn execute_migration_step(

@@ -8,12 +8,11 @@ use kube::{
 use planner::{common::Relabel, desired::Desired, observed::Observed, step::SharedStep};
 use serde_json::{Value, json};
 
-use crate::{Error, etcd::Etcd};
-
 use super::{
     Executor, Outcome,
     api::{api_error, merge_params, with_preconditions, within_lease},
 };
+use crate::{Error, etcd::Etcd};
 
 impl<E: Etcd> Executor<'_, E> {
     /// Executes a step for a Service, the PodDisruptionBudget or the members' NetworkPolicy.

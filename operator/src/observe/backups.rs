@@ -18,9 +18,9 @@ use planner::{
         ARCHIVER_COMPONENT, BACKUP_OF_LABEL, COMPONENT, DESIRED_HASH_ANNOTATION, Names,
         PLAN_VOLUME, RESTORE, TASK_COMPONENT, TEMPLATE_HASH, UNDO_OF_LABEL,
     },
-    observed::access::Password,
     observed::{
         Observed,
+        access::Password,
         backups::{Backups, PlanVolume, Progress, StagedMember, Task},
         member::{Volume, parse_pvc},
         pod::{parse_pod, parse_task_result},
@@ -29,9 +29,8 @@ use planner::{
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use crate::{Error, etcd::Etcd};
-
 use super::{list, read, with_timeout};
+use crate::{Error, etcd::Etcd};
 
 /// Timeout of the request for the archiver's report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -1,7 +1,6 @@
 //! Reads and validates external certificates before any member gets them, and fetches the certificates that members
 //! use. Problems are reported, and members keep their current certificates.
 
-use planner::message::Reason;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crds::cluster::Tls;
@@ -9,6 +8,7 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, Client};
 use planner::{
+    message::Reason,
     names::{Names, Side},
     observed::{
         Observed,
@@ -17,9 +17,8 @@ use planner::{
     pki::{ExternalCertificates, Pair, PresentedCertificates},
 };
 
-use crate::{Error, etcd::Etcd};
-
 use super::{read, with_timeout};
+use crate::{Error, etcd::Etcd};
 
 /// Files of a certificate and its key.
 const PAIR_FILES: &[&str] = &["tls.crt", "tls.key"];

@@ -15,9 +15,8 @@ use planner::{
     observed::{Observed, certificates::text},
 };
 
-use crate::{Error, etcd::Etcd};
-
 use super::{certificates::describe_error, read};
+use crate::{Error, etcd::Etcd};
 
 /// Fills in `observed.migration`. The follower is asked first: a step follows from its vote and from the objects, and
 /// a vote that is newer than the objects could miss that the source was started again.

@@ -4,9 +4,8 @@ use k8s_openapi::api::core::v1::{Node, NodeCondition, NodeSpec};
 use kube::{Api, Client, ResourceExt};
 use planner::observed::{Observed, ObservedNode};
 
-use crate::Error;
-
 use super::read;
+use crate::Error;
 
 /// Label of a node with its zone.
 const ZONE: &str = "topology.kubernetes.io/zone";

@@ -1,10 +1,9 @@
 //! Publishes the events about a changed status and about an executed step.
 
-use crds::status::MemberPhase;
 use crds::{
     EtcdClusterStatus,
     migration::MigrationPhase,
-    status::{OperationType, TlsChange, condition},
+    status::{MemberPhase, OperationType, TlsChange, condition},
 };
 use planner::{
     event::EventType,
@@ -14,9 +13,8 @@ use planner::{
     step::{EtcdStep, PodStep, SetStep, Step, VolumeStep, migration::MigrationStep},
 };
 
-use crate::etcd::Etcd;
-
 use super::{Context, object_reference};
+use crate::etcd::Etcd;
 
 impl<E: Etcd> Context<E> {
     /// Publishes an event for each notable change from `observed.status` to the new `status`.

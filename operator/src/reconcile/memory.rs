@@ -1,6 +1,5 @@
 //! What the operator remembers about a cluster between passes. All of it may be lost at a restart without harm.
 
-use planner::message::Reason;
 use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 
 use crds::status::LogEntry;
@@ -8,6 +7,7 @@ use jiff::Timestamp;
 use planner::{
     desired::TemplateId,
     etcd::{Alarm, Hash},
+    message::Reason,
     observed::{DeferredStep, Failure, Observed},
     step::{EtcdStep, Step},
     time::backoff,

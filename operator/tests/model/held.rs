@@ -1,6 +1,10 @@
 //! While an update is held back, no new pod goes around it.
 
+use crds::status::condition::AVAILABLE;
+use serde_json::{from_value, json};
+
 use crate::model::{
+    CLUSTER_NAME,
     backups::{
         REQUEST_RESTORE, RESTORE_COMPLETED, backup_spec_with_replicas, scenario_with_backups,
         world_after,
@@ -39,12 +43,9 @@ fn new_pods_get_the_old_settings_until_the_update_continues() {
             Action::ScaleTo(5).then_continue(),
             REQUEST_RESTORE.then_wait_for(RESTORE_COMPLETED),
         ] {
-            // A restore ends the canary with the other old members, and its soak with it.
             let mut spec = backup_spec_with_replicas(3);
             hold(&mut spec);
-            if matches!(action.0, Action::ChangeWorld(_)) && spec.update.canary.soak.is_some() {
-                continue;
-            }
+
             let mut scenario = scenario_with_backups(
                 spec,
                 vec![
@@ -75,4 +76,31 @@ fn new_pods_get_the_old_settings_until_the_update_continues() {
             );
         }
     }
+}
+
+#[test]
+fn restore_does_not_start_the_settings_that_halted_an_update() {
+    let world = world_after(&scenario_with_backups(
+        backup_spec_with_replicas(3),
+        vec![
+            Action::EditSpec(|spec| {
+                spec.etcd.extra_args =
+                    from_value(json!([{ "name": "frobnicate", "value": "1" }])).unwrap()
+            })
+            .then_continue(),
+            WAIT.then_continue(),
+            REQUEST_RESTORE.then_wait_for(RESTORE_COMPLETED),
+            WAIT.then_continue(),
+        ],
+    ));
+    assert_eq!(
+        world
+            .cluster(CLUSTER_NAME)
+            .unwrap()
+            .status
+            .unwrap()
+            .ready_replicas,
+        3
+    );
+    assert_eq!(world.condition(AVAILABLE).status, "True");
 }

@@ -352,11 +352,11 @@ fn unknown_flag_blocks_no_repair() {
         Action::DeletePod("db-3-0").then_continue(),
         Action::ReconcileTimes(PASSES_TO_REPLACE_MEMBER).then_wait_for(stalled()),
     ];
-    // The alarm is disarmed and db-3 is removed, but no successor can start with the unknown flag.
+    // The alarm is disarmed and db-3 is replaced by a member without the unknown flag.
     let sim = run_scenario(&scenario);
     assert_eq!(
         sim.world.lock().member_names(),
-        ["db-0", "db-1", "db-2", "db-4"]
+        ["db-0", "db-1", "db-2", "db-4", "db-5"]
     );
     assert_eq!(sim.world.lock().alarm_count(), 0);
     scenario

@@ -272,10 +272,14 @@ kubectl: no command
 
 #[test]
 fn documented_annotations_exist() {
-    let sources: String = ["operator", "crds/src"]
+    let sources: String = ["operator", "crds/src", "crds/contract/src"]
         .iter()
         .flat_map(|folder| rust_files(&root().join(folder)))
-        .filter(|file| file.ends_with("names.rs") || file.ends_with("manifests.rs"))
+        .filter(|file| {
+            ["names.rs", "manifests.rs", "backup.rs"]
+                .iter()
+                .any(|name| file.ends_with(name))
+        })
         .map(|file| fs::read_to_string(file).unwrap())
         .collect();
 

@@ -190,6 +190,10 @@ async fn check_spec_validation(client: &Client, dry_run: &str) {
             "without a port",
         ),
         (
+            json!({ "defrag": { "schedule": "daily" } }),
+            "schedule has five fields",
+        ),
+        (
             json!({ "defrag": { "schedule": "* 3 * * *" } }),
             "Write 0 3 * * *",
         ),
@@ -218,6 +222,7 @@ async fn check_spec_validation(client: &Client, dry_run: &str) {
         json!({ "image": { "repository": "registry.example:5000/cairn" } }),
         json!({ "tls": { "client": { "extraSANs": ["*.example.com", "10.0.0.9", "fd00::9"] } } }),
         json!({ "defrag": { "schedule": "*/30 3 * * 0" } }),
+        json!({ "defrag": { "schedule": "@daily" } }),
     ] {
         let accepted = call_api(client, Method::POST, dry_run, &cluster("new", &spec)).await;
         accepted.unwrap_or_else(|refusal| panic!("{spec}: {refusal}"));

@@ -147,16 +147,9 @@ impl Fixture {
         self.run_doc_command("docs/troubleshooting/lost-quorum.md", "delete pvc", &[]);
 
         self.run_doc_command("docs/troubleshooting/lost-quorum.md", "--dry-run", &[]);
-        self.run_doc_command(
-            "docs/troubleshooting/lost-quorum.md",
-            "db.snapshot --wait",
-            &[],
-        );
-        let again = self.try_doc_command(
-            "docs/troubleshooting/lost-quorum.md",
-            "db.snapshot --wait",
-            &[],
-        );
+        self.run_doc_command("docs/troubleshooting/lost-quorum.md", "-n prod --wait", &[]);
+        let again =
+            self.try_doc_command("docs/troubleshooting/lost-quorum.md", "-n prod --wait", &[]);
         assert!(
             !again.success && again.stderr.contains("has its data already"),
             "{}",

@@ -7,7 +7,6 @@ use e2e::{
     previous::{self, Release},
     programs_folder,
 };
-
 use serde_json::{Value, json};
 
 use crate::kubernetes::operator::{

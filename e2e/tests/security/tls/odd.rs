@@ -200,7 +200,16 @@ async fn open_connections_end_with_the_trust_in_their_certificate() {
         (client, watch)
     };
     let (trusted, mut stays) = open_watch(&pki.ca, 21).await;
-    let (_, mut revoked) = open_watch(&pki.ca, 22).await;
+    let (stolen, mut revoked) = open_watch(&pki.ca, 22).await;
+    let mut websocket = connect(&stolen, port(server.url()), "http/1.1")
+        .await
+        .unwrap();
+    let upgrade = "GET /v3/watch HTTP/1.1\r\nHost: h\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
+                   Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: MDEyMzQ1Njc4OTAxMjM0NQ==\r\n\r\n";
+    websocket.write_all(upgrade.as_bytes()).await.unwrap();
+    let mut status = [0; 12];
+    websocket.read_exact(&mut status).await.unwrap();
+    assert_eq!(&status, b"HTTP/1.1 101");
     let (_, mut leaked) = open_watch(&leaked_ca, 23).await;
 
     replace(&crl, &pki.ca.revoke(&[22]));
@@ -208,6 +217,10 @@ async fn open_connections_end_with_the_trust_in_their_certificate() {
         .await
         .unwrap()
         .unwrap_err();
+    // It may end with or without an error.
+    let _ = tokio::time::timeout(TIMEOUT, websocket.read_to_end(&mut Vec::new()))
+        .await
+        .expect("the WebSocket stays open");
     put(&trusted, server.url(), "k").await.unwrap();
     for watch in [&mut stays, &mut leaked] {
         assert_eq!(watch.message().await.unwrap().unwrap().events.len(), 1);

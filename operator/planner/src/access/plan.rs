@@ -4,7 +4,6 @@
 //! role in `status.name`. The object gets its finalizer first, then `status.name`, and only then is etcd changed. No
 //! object changes a user or role whose name it has not recorded there.
 
-use crate::message::Reason;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Debug,
@@ -22,13 +21,12 @@ use kube::{Resource, ResourceExt, core::NamespaceResourceScope};
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
-    message::{ConditionReason, truncate_message},
+    message::{ConditionReason, Reason, truncate_message},
     metadata::ObjectVersion,
     names::{ACCESS_FINALIZER, Names},
+    observed::access::{Change, Grants, Keys, Password, PasswordCheck, Store},
     pki::{Certificate, Issuer},
 };
-
-use crate::observed::access::{Change, Grants, Keys, Password, PasswordCheck, Store};
 
 /// The observed state of a cluster's users and roles.
 #[derive(Clone, Debug)]

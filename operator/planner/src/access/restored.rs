@@ -6,7 +6,6 @@
 //! recorded name that exists in etcd came back with the restore, and is deleted again. If the ID has not changed, a
 //! user recreated the name by hand, and it is dropped from the record.
 
-use crate::observed::access::{Change, Store};
 use std::collections::BTreeSet;
 
 use crds::{
@@ -15,6 +14,7 @@ use crds::{
 };
 
 use super::plan::{Cluster, Managed, ObservedAccess};
+use crate::observed::access::{Change, Store};
 
 /// Maximum number of names in each list of the status. A deleted user that is dropped from its list is still reported
 /// after a restore, as an undeclared one.

@@ -4,8 +4,6 @@
 //! Members get the keys of Kubernetes' ServiceAccounts in that ConfigMap. So they need no token and no route to the API
 //! server, and logins work while it is down. That API server may even store its data in this cluster.
 
-use crate::message::Reason;
-use crate::observed::access::{Change, Store};
 use std::collections::BTreeMap;
 
 use crds::{
@@ -16,17 +14,17 @@ use crds::{
 };
 use serde_json::{Value, json};
 
+use super::plan::Cluster;
 use crate::{
     desired::{
         access::{ACCESS_FOLDER, ISSUERS_FILE, LIMITS_FILE, access_file_flags},
         hash,
     },
-    message::ConditionReason,
+    message::{ConditionReason, Reason},
     metadata::ObjectVersion,
+    observed::access::{Change, Store},
     pki::Certificate,
 };
-
-use super::plan::Cluster;
 
 /// The smallest accepted value of a limit in bytes.
 const MIN_LIMIT_BYTES: u64 = 1024;

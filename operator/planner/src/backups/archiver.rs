@@ -2,7 +2,6 @@
 
 use crds::quantity;
 
-use crate::backups::restore::placement_pod_name;
 use crate::{
     backups::{
         copies::{list_completed_restores, mark_request},
@@ -12,7 +11,7 @@ use crate::{
             current_etcd_backup, request_pre_upgrade_backup, run_etcd_backup,
             sync_scheduled_backups, update_finished_backup,
         },
-        restore::{awaits_bootstrap, current_task_pod_name},
+        restore::{awaits_bootstrap, current_task_pod_name, placement_pod_name},
         undo::{current_undo, run_undo},
     },
     facts::{Facts, sites::is_standby},

@@ -80,7 +80,7 @@ pub(crate) fn back_up_before_deletion(facts: &Facts<'_>) -> Option<Verdict> {
         }
     };
 
-    let message = error.map(|error| {
+    let message = observed.backups.missing_secret.clone().or(error).map(|error| {
         format!(
             "the last base failed, and is retried until {deadline}. Without it the PVCs stay. To skip it, set \
              spec.backup.beforeDeletion to false. The cause: {error}"

@@ -14,9 +14,8 @@ use k8s_openapi::api::{
 use kube::Resource;
 use serde_json::{Value, json};
 
-use crate::archive::Origin;
 use crate::{
-    archive::Location,
+    archive::{Location, Origin},
     desired::{
         DATA_MOUNT_PATH, Desired, SpecError, builder::PodBuilder, compare::annotate_desired_hash,
         hash, parse_object, pods::SECRET_MODE, pvc_spec, to_json,
@@ -294,8 +293,13 @@ impl Desired<'_> {
         let mut builder = self.client_pod(command, backup, is_archive_writer);
         let writer = Writer {
             name: format!("{}/{}", self.names.namespace, self.names.cluster),
-            uid: self.names.label_uid.clone(),
-            is_site: self.spec.replication.is_some(),
+            // Not the UID in the labels, which a backup tool copies to another Kubernetes.
+            uid: self.names.uid.clone(),
+            site: self
+                .spec
+                .replication
+                .as_ref()
+                .map(|replication| replication.site.clone()),
             takes_over: self.takes_archive.map(str::to_owned),
         };
         // Kubernetes would replace $(NAME) with a variable, which may hold a credential.

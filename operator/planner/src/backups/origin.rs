@@ -4,7 +4,6 @@
 //! look healthy, and would become the newest backup in the archive. So a pod lists the archive before the first member
 //! is created. The archive counts as empty only if the pod reports that it does not exist, not after any other error.
 
-use crate::message::Reason;
 use contract::backup::TaskFailure;
 use crds::{
     backup::{ExistingBackupPolicy, Moment},
@@ -20,7 +19,7 @@ use crate::{
         ownership::{existing_backup_policy, is_new},
         updates::version_problem,
     },
-    message::ConditionReason,
+    message::{ConditionReason, Reason},
     step::{
         Step,
         backup::{BackupStep, retry_task},

@@ -1,7 +1,5 @@
 //! The status of a cluster's backups: `status.backup` and the condition BackupHealthy.
 
-use crate::backups::origin::earlier_moment_warning;
-use crate::message::Reason;
 use std::time::Duration;
 
 use contract::backup::{self, MAX_REPORTED_GAPS, Report};
@@ -14,9 +12,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Time};
 
 use crate::{
     archive::Location,
-    backups::archiver::{due_steps, is_archive_terminating},
+    backups::{
+        archiver::{due_steps, is_archive_terminating},
+        origin::earlier_moment_warning,
+    },
     facts::{Facts, sites::is_standby},
-    message::{ConditionReason, normalize_message},
+    message::{ConditionReason, Reason, normalize_message},
     observed::pod::describe_backup_problem,
     time::saturating_add,
 };

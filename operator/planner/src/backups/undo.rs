@@ -3,10 +3,9 @@
 //! A request gets only one plan, because a second could overwrite what clients have written since the first. The plan is
 //! on a PVC, where a later pod finds it. Without that PVC the undo still runs, but its pod is never started twice.
 
-use contract::backup::TaskFailure;
 use std::time::Duration;
 
-use contract::backup::Undone;
+use contract::backup::{TaskFailure, Undone};
 use crds::{
     EtcdRestore,
     requests::{EtcdRestoreStatus, RestorePhase, Undo},

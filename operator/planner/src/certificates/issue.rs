@@ -1,6 +1,5 @@
 //! Issues and renews the certificates of members, clients and the archiver.
 
-use crate::message::Reason;
 use std::cmp::Reverse;
 
 use crate::{
@@ -18,6 +17,7 @@ use crate::{
         ownership::moved_from,
         sites::{is_standby, is_whole_standby},
     },
+    message::Reason,
     names::Side,
     observed::member::ObservedMember,
     pki::{Certificate, MemberCertificates, subject_alt_names},

@@ -1,7 +1,7 @@
 //! Which certificates and CA bundles the members were seen to use.
 
-use crate::certificates::trust::signer;
 use crate::{
+    certificates::trust::signer,
     facts::{Facts, sites::is_whole_standby},
     names::Side,
     pki::{Certificate, ExternalCertificates, PresentedCertificates},

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::message::Reason;
 use crds::status::{AuthorityStatus, Rotation, TlsStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
@@ -15,7 +14,7 @@ use crate::{
         trust::{has_operator_issued_secrets, signer, trusts_former_ca},
     },
     facts::Facts,
-    message::ConditionReason,
+    message::{ConditionReason, Reason},
     names::{CLIENTS_TRUST, Side},
     pki::Certificate,
 };

@@ -7,13 +7,12 @@
 //!
 //! An annotation from before the change began is ignored, because clients may have connected with the old scheme since.
 
-use crate::message::Reason;
 use crds::{EtcdClusterStatus, status::TlsChange};
 
 use crate::{
     certificates::loaded::have_all_reloaded,
     facts::Facts,
-    message::ConditionReason,
+    message::{ConditionReason, Reason},
     names::{CLIENTS_MOVED, Names, TlsMode},
     observed::member::ObservedMember,
     step::{EtcdStep, Step, verdict::Verdict},

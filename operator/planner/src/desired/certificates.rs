@@ -9,12 +9,11 @@ use k8s_openapi::{
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
+use super::{Desired, SpecError, parse_object};
 use crate::{
     names::{CHANGED_AT_ANNOTATION, DESIRED_HASH_ANNOTATION, Side},
     pki::CaBundles,
 };
-
-use super::{Desired, SpecError, parse_object};
 
 /// The name of a pod's certificate volume.
 pub(crate) const CERTIFICATES_VOLUME: &str = "certificates";

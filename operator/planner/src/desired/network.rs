@@ -9,13 +9,12 @@ use serde_json::{Value, json};
 use crate::{
     archive::bootstrap_source,
     bucket::Bucket,
+    desired::{Desired, SpecError, compare::annotate_desired_hash, parse_object, to_json},
     names::{
         ARCHIVER_COMPONENT, CLIENT_PORT, CLUSTER_UID, COMPONENT, METRICS_PORT, PEER_PORT,
         TASK_COMPONENT,
     },
 };
-
-use crate::desired::{Desired, SpecError, compare::annotate_desired_hash, parse_object, to_json};
 
 /// DNS ports. OpenShift's DNS servers listen on the second one.
 const DNS_PORTS: [i32; 2] = [53, 5353];
@@ -255,11 +254,13 @@ mod tests {
         apis::meta::v1::LabelSelector, util::intstr::IntOrString,
     };
 
-    use super::super::{
-        has_desired_fields,
-        tests::{with_default_spec, with_spec},
+    use super::{
+        super::{
+            has_desired_fields,
+            tests::{with_default_spec, with_spec},
+        },
+        *,
     };
-    use super::*;
 
     /// A pod's namespace and labels.
     type Pod = (&'static str, BTreeMap<String, String>);

@@ -3,8 +3,10 @@
 
 use crds::replication::Reads;
 
-use crate::archive::{Location, Store};
-use crate::desired::{Desired, builder::PodBuilder};
+use crate::{
+    archive::{Location, Store},
+    desired::{Desired, builder::PodBuilder},
+};
 
 impl Desired<'_> {
     /// The additions to a member's pod. They are empty without `spec.replication`.

@@ -1,5 +1,5 @@
 //! Which settings a new pod gets while an update is held back. Otherwise a replacement, a restore or the archiver would
-//! go around the pause, the maintenance window and the canary.
+//! go around the pause, the maintenance window, the canary and a halt.
 
 use crds::{
     EtcdClusterSpec, EtcdClusterStatus,
@@ -10,9 +10,8 @@ use serde::{Deserialize, Serialize};
 use super::{
     Facts,
     members::{are_all_ready, leaving_member, live_stateful_set},
-    updates::{canary, outdated_members, update_hold_reason},
+    updates::{outdated_members, update_hold_reason},
 };
-use crate::time::saturating_add;
 
 /// What a pod is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,11 +75,12 @@ pub fn held_spec(facts: &Facts<'_>, kind: PodKind) -> Option<EtcdClusterSpec> {
     })
 }
 
+/// The rolling update chooses the canary, so no new member may become one.
 fn is_update_held(facts: &Facts<'_>) -> bool {
-    let settings = &facts.observed.spec.update.canary;
-    let outdated = outdated_members(facts);
-    let is_soaking = canary(facts, &facts.members_with_run_record(), &outdated).is_some_and(
-        |(ready_since, _)| facts.observed.now < saturating_add(ready_since, settings.soak_time()),
-    );
-    settings.pause_after_canary || is_soaking || update_hold_reason(facts, &outdated).is_some()
+    let observed = facts.observed;
+    let canary = &observed.spec.update.canary;
+    canary.pause_after_canary
+        || !canary.soak_time().is_zero()
+        || observed.status.halted.is_some()
+        || update_hold_reason(facts, &outdated_members(facts)).is_some()
 }

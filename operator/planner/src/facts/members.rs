@@ -1,14 +1,13 @@
 //! What follows from the observation about single members, and about the readiness of all.
 
-use crate::message::Reason;
-use crate::observed::Observed;
 use contract::Action;
 use crds::EtcdClusterStatus;
 
 use crate::{
     facts::{Facts, quorum},
-    message::ConditionReason,
+    message::{ConditionReason, Reason},
     observed::{
+        Observed,
         member::{ObservedMember, ObservedStatefulSet},
         pod::ObservedPod,
     },

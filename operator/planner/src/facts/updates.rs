@@ -1,14 +1,12 @@
 //! Which members are outdated, and what holds their update back.
 
-use crate::message::Reason;
 use crds::{EtcdBackup, requests::BackupPhase};
-use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
 use crate::{
     desired::TemplateId,
     facts::{Facts, ownership::moved_from},
-    message::ConditionReason,
+    message::{ConditionReason, Reason},
     versions::{check, highest_version},
 };
 
@@ -85,20 +83,6 @@ pub(crate) fn outdated_members(facts: &Facts<'_>) -> Vec<i64> {
         !facts.is_removed(**number) && templates.any(|template| needs_update(facts, template))
     });
     members.map(|(number, _)| *number).collect()
-}
-
-/// The first of these voters that was updated: since when it is ready, and its number.
-pub(crate) fn canary(
-    facts: &Facts<'_>,
-    voters: &[i64],
-    outdated: &[i64],
-) -> Option<(Timestamp, i64)> {
-    let updated = voters.iter().filter(|number| !outdated.contains(number));
-    let ready_times = updated.filter_map(|number| {
-        let pod = facts.observed.members.get(number)?.pod.as_ref()?;
-        Some((pod.readiness_changed_at?, *number))
-    });
-    ready_times.min()
 }
 
 /// Whether the restart annotation requests a restart of one of these members.

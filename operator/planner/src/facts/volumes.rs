@@ -9,20 +9,18 @@
 //! An annotation of the data PVC records whether the member has a second PVC for its write-ahead log. That never
 //! changes: to add or remove it, the member is replaced. A member that loses either PVC has lost its data.
 
-use crate::facts::{
-    members::{live_stateful_set, may_have_data},
-    sites::is_standby,
-};
-use crate::message::Reason;
-use contract::backup::BaseInfo;
-use contract::room::Transfer;
-use crds::cluster::RetainPolicy;
-use crds::quantity;
+use contract::{backup::BaseInfo, room::Transfer};
+use crds::{cluster::RetainPolicy, quantity};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use crate::{
-    facts::{Facts, quorum},
-    message::ConditionReason,
+    facts::{
+        Facts,
+        members::{live_stateful_set, may_have_data},
+        quorum,
+        sites::is_standby,
+    },
+    message::{ConditionReason, Reason},
     observed::member::{ObservedMember, Volume},
 };
 

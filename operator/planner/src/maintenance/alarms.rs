@@ -6,7 +6,6 @@
 //!   over leadership. The alarm is disarmed when all databases are clearly below the quota. A database that is full of
 //!   live keys stays full: only its user can decide which to delete.
 
-use crate::message::Reason;
 use std::{cmp::Reverse, time::Duration};
 
 use crds::{EtcdClusterStatus, cluster::RepairMode, status::Reclaimed};
@@ -16,6 +15,7 @@ use crate::{
     etcd::{Alarm, AlarmKind, StatusReport},
     facts::{Facts, volumes::DEFAULT_QUOTA},
     maintenance::defrag::defragment_step,
+    message::Reason,
     step::{EtcdStep, Step, leadership::transfer_leadership, verdict::Verdict},
     time::saturating_add,
 };

@@ -3,8 +3,6 @@
 //! A run covers all members, or those that match `spec.defrag.rule`. Each PVC records when its member was last
 //! defragmented. So a lost status or a killed operator costs at most one harmless extra defragmentation of a member.
 
-use crate::message::ConditionReason;
-use crate::message::Reason;
 use std::time::Duration;
 
 use crds::{
@@ -17,6 +15,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::{
     facts::{Facts, members::are_all_ready},
+    message::{ConditionReason, Reason},
     names::DEFRAGMENT,
     observed::member::ObservedMember,
     schedule::Schedule,

@@ -1,11 +1,11 @@
 //! Bootstrapping: the first member creates the etcd cluster. That happens only once.
 
-use crate::message::Reason;
 use contract::Action;
 
 use crate::{
     facts::Facts,
     members::create::{create_objects, refuse_replaced_volume},
+    message::Reason,
     observed::member::ObservedMember,
     step::{RecordStep, Step, members::new_record, verdict::Verdict},
 };

@@ -1,6 +1,5 @@
 //! Why a member is to be replaced, and when `spec.repair` allows that.
 
-use crate::message::Reason;
 use std::time::Duration;
 
 use crds::{
@@ -17,7 +16,7 @@ use crate::{
         members::{data_loss, drain_reason},
         volumes::{depends_on_deleted_volumes, volume_mismatch},
     },
-    message::ConditionReason,
+    message::{ConditionReason, Reason},
     names::REPLACE,
     observed::pod::DISK_FAILED,
     step::{Step, verdict::Verdict},

@@ -1,6 +1,5 @@
 //! Creating a member: its objects and its bootstrap record.
 
-use crate::message::Reason;
 use contract::{Action, Record};
 use sha2::{Digest, Sha256};
 
@@ -9,6 +8,7 @@ use crate::{
         Facts, hex,
         volumes::{MemberPvc, sizes_too_small},
     },
+    message::Reason,
     observed::member::ObservedMember,
     step::{
         RecordStep, SetStep, Step, VolumeStep, WalStep,

@@ -1,7 +1,6 @@
 //! Adding members. Two join together and are promoted one right after the other, so the number of voters is even only
 //! for a moment.
 
-use crate::message::Reason;
 use contract::Action;
 use crds::{
     EtcdClusterStatus,
@@ -16,6 +15,7 @@ use crate::{
         create::{create_objects, join_record, refuse_replaced_volume},
         operation::{backoff_end, is_backoff_over},
     },
+    message::Reason,
     step::{
         EtcdStep, RecordStep, Step,
         operation::{begin_operation, new_operation},

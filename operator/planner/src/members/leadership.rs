@@ -1,10 +1,10 @@
 //! Moves leadership away from a cordoned node.
 
-use crate::message::Reason;
 use crds::EtcdClusterStatus;
 
 use crate::{
     facts::{Facts, pods::is_cordoned},
+    message::Reason,
     step::{
         leadership::{transfer_to_best, transferees},
         verdict::Verdict,

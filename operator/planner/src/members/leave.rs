@@ -1,11 +1,11 @@
 //! Removing a member: from the client Service, from leadership and from etcd's member list, then its objects and its
 //! PVC.
 
-use crate::message::Reason;
 use crds::status::{Operation, OperationType};
 
 use crate::{
     facts::Facts,
+    message::Reason,
     observed::{member::ObservedMember, pod::FOREIGN_DATA},
     step::{
         EtcdStep, RecordStep, SetStep, Step, VolumeStep, leadership::transfer_leadership,

@@ -1,12 +1,12 @@
 //! Maintains each member's own objects outside of operations.
 
-use crate::message::Reason;
 use contract::Action;
 use crds::EtcdClusterStatus;
 
 use crate::{
     facts::{Facts, members::unneeded_leaving_member, volumes::quota_too_small},
     members::stopped::is_fenced,
+    message::Reason,
     observed::member::ObservedMember,
     step::{
         EtcdStep, PodStep, RecordStep, SetStep, Step, VolumeStep, deferred::first_not_deferred,

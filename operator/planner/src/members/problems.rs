@@ -1,24 +1,22 @@
 //! Reports members that do not run, and the drains and annotations that cannot take effect.
 
-use crate::message::Reason;
 use std::time::Duration;
 
 use crds::status::OperationType;
 
 use crate::{
-    desired::access::ACCESS_FLAGS,
     facts::{
         Facts,
+        flags::describe_extra_args,
         pods::{
             SCHEDULING_TIMEOUT, is_blocked_by_anti_affinity, is_cordoned,
             is_ready_but_unresponsive, pod_creation_failure, scheduling_failure,
         },
-        updates::needs_update,
     },
     members::{causes::describe_cancellation, repair::will_get_predecessors_node},
-    message::ConditionReason,
+    message::{ConditionReason, Reason},
     names::{FENCE, REPLACE},
-    observed::{member::ObservedMember, pod::INVALID_FLAGS},
+    observed::member::ObservedMember,
     time::saturating_add,
 };
 
@@ -162,60 +160,6 @@ pub(crate) fn missing_pod(facts: &Facts<'_>) -> Option<ConditionReason> {
     })?;
     let message = format!("member {}: {failure}", facts.observed.names.member(number));
     Some(ConditionReason::new(Reason::PodNotMade, message))
-}
-
-/// Reports a member whose server refuses its flags. This blocks no other member.
-pub(crate) fn invalid_flags(facts: &Facts<'_>) -> Option<ConditionReason> {
-    let mut members = facts.observed.members.iter();
-    let (number, refused) = members.find_map(|(number, member)| {
-        // A pod from an older spec is about to be updated anyway.
-        let pod = member
-            .pod
-            .as_ref()
-            .filter(|pod| !needs_update(facts, &pod.template))?;
-        let refused = pod
-            .start_refusal
-            .as_ref()
-            .filter(|refused| refused.reason == INVALID_FLAGS)?;
-        Some((*number, refused))
-    })?;
-    let member = facts.observed.names.member(number);
-
-    // Some flags come from a field of the spec. If the server names such a flag, the message names that field.
-    let mut fields = ACCESS_FLAGS.iter();
-    if let Some((_, field)) = fields.find(|(flag, _)| refused.message.contains(flag)) {
-        let message = format!(
-            "member {member} refuses {field}: {}. If it does not know the flag, its image is an older Cairn or \
-             another server: set a newer spec.version or spec.image. Otherwise correct {field}. The other members \
-             keep running",
-            refused.message
-        );
-        return Some(ConditionReason::new(Reason::FieldRefused, message));
-    }
-    let message = format!(
-        "member {member} refuses its flags: {}. Correct {}: it then starts again. The other members keep running",
-        refused.message,
-        describe_extra_args(facts)
-    );
-    Some(ConditionReason::new(Reason::InvalidExtraArgs, message))
-}
-
-/// Names the part of the spec that has the members' flags, for messages. It lists all extra flags, because a server
-/// does not always name the one that it refuses.
-fn describe_extra_args(facts: &Facts<'_>) -> String {
-    let names: Vec<String> = facts
-        .observed
-        .spec
-        .etcd
-        .extra_args
-        .iter()
-        .map(|flag| format!("--{}", flag.name))
-        .collect();
-    if names.is_empty() {
-        "spec.etcd".to_owned()
-    } else {
-        format!("{} in spec.etcd.extraArgs", names.join(", "))
-    }
 }
 
 /// Reports a name in the fence or replace annotation that is not a member, and so has no effect. The replace annotation

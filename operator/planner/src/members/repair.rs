@@ -28,7 +28,6 @@
 //! `spec.repair.maxPerHour` in an hour. No pod needs to be force-deleted: if it still runs somewhere, its server learns
 //! from the others that it was removed.
 
-use crate::message::Reason;
 use std::time::Duration;
 
 use crds::{
@@ -51,7 +50,7 @@ use crate::{
         leave::remove_member,
         operation::is_backoff_over,
     },
-    message::ConditionReason,
+    message::{ConditionReason, Reason},
     step::{
         Step,
         leadership::transfer_leadership,

@@ -3,8 +3,6 @@
 //! A restarted container keeps a broken mount, such as that of a reattached network volume. A new pod has a new mount,
 //! a new network and perhaps another node. If that does not help, the member is replaced (`causes.rs`).
 
-use crate::message::Reason;
-use crate::safety::allows;
 use std::time::Duration;
 
 use crds::{cluster::RepairMode, duration};
@@ -12,6 +10,8 @@ use crds::{cluster::RepairMode, duration};
 use crate::{
     facts::{Facts, members::drain_reason},
     members::causes::disk_error,
+    message::Reason,
+    safety::allows,
     step::{PodStep, Step, verdict::Verdict},
     time::saturating_add,
 };

@@ -1,6 +1,5 @@
 //! Scaling in: when a member is removed, and which one.
 
-use crate::message::Reason;
 use std::cmp::Reverse;
 
 use crds::{EtcdClusterStatus, status::OperationType};
@@ -11,6 +10,7 @@ use crate::{
         pods::{is_cordoned, node_of},
     },
     members::leave::remove_member,
+    message::Reason,
     step::{
         Step,
         operation::{begin_operation, new_operation},

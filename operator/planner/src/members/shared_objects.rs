@@ -1,9 +1,9 @@
 //! The objects that all members share: Services, NetworkPolicy and PodDisruptionBudget.
 
-use crate::message::Reason;
 use crate::{
     facts::{Facts, sites::is_standby},
     members::disruption_budget::budget_step,
+    message::Reason,
     step::{
         SharedStep, Step,
         deferred::{is_deferred, report_refusal},

@@ -1,8 +1,6 @@
 //! The members of a standby. Each follows alone, so they come and go without a membership change. When one is
 //! replaced is decided as for a primary, in `causes.rs`.
 
-use crate::message::Reason;
-use crate::safety::allows;
 use contract::Action;
 use crds::{EtcdClusterStatus, status::OperationType};
 
@@ -17,7 +15,9 @@ use crate::{
         create::create_objects,
         objects::{label_as_serving, refresh_mounted_record},
     },
+    message::Reason,
     observed::{member::ObservedMember, pod::FOREIGN_DATA},
+    safety::allows,
     step::{
         RecordStep, SetStep, Step, VolumeStep,
         deferred::first_not_deferred,

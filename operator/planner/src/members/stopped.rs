@@ -1,9 +1,6 @@
 //! Stopped members: all members of a hibernated cluster, and those that the fence annotation names. Their StatefulSets
 //! are scaled to zero. They keep their PVCs, bootstrap records and etcd membership, so they resume as the same members.
 
-use crate::message::ConditionReason;
-use crate::message::Reason;
-use crate::safety::allows;
 use crds::EtcdClusterStatus;
 
 use crate::{
@@ -12,7 +9,9 @@ use crate::{
         members::{live_stateful_set, unneeded_leaving_member},
         quorum,
     },
+    message::{ConditionReason, Reason},
     observed::member::ObservedMember,
+    safety::allows,
     step::{
         Step,
         leadership::transfer_leadership,

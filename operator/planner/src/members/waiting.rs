@@ -1,8 +1,8 @@
 //! What the operator waits for when it has no step left.
 
-use crate::message::Reason;
 use crate::{
     facts::{Facts, members::no_quorum_message},
+    message::Reason,
     step::{Step, verdict::Verdict},
 };
 

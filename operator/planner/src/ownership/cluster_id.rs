@@ -1,9 +1,8 @@
 //! Members and PVCs that belong to another etcd cluster.
 
-use crate::message::Reason;
 use crate::{
     facts::{Facts, ownership::cluster_id_mismatches},
-    message::ConditionReason,
+    message::{ConditionReason, Reason},
     step::{members::remove_from_service, verdict::Verdict},
 };
 

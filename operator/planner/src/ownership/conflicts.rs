@@ -1,6 +1,5 @@
 //! Foreign objects, which have names that the cluster needs but do not belong to it, and the adoption of PVCs.
 
-use crate::message::Reason;
 use crds::backup::ExistingBackupPolicy;
 
 use crate::{
@@ -8,6 +7,7 @@ use crate::{
         Facts,
         ownership::{conflicting_objects, existing_backup_policy, has_deployed_members, is_new},
     },
+    message::Reason,
     names::{ADOPT, CLUSTER_UID, HAS_DATA},
     observed::Foreign,
     step::{Step, VolumeStep, verdict::Verdict},

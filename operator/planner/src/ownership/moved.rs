@@ -1,9 +1,9 @@
 //! Volumes that were copied from another namespace. Their members would call the original ones there, with the same IDs
 //! and CAs. So they are stopped, until a recovery lets one of them continue alone.
 
-use crate::message::Reason;
 use crate::{
     facts::Facts,
+    message::Reason,
     step::{Step, members::stop_member, verdict::Verdict},
 };
 

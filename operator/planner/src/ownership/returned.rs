@@ -1,8 +1,8 @@
 //! Members that have left, and that the restore of an older backup has brought back beside their successors.
 
-use crate::message::Reason;
 use crate::{
     facts::{Facts, members::leaving_member},
+    message::Reason,
     names::REPLACE,
     step::{Step, members::remove_from_service, verdict::Verdict},
 };

@@ -4,12 +4,12 @@ use crds::EtcdClusterStatus;
 
 use crate::{
     certificates::{cleanup::delete_unused, issue, tls::authentication_lockout},
-    facts::{Facts, volumes::sizes_too_small},
+    facts::{Facts, flags::invalid_flags, volumes::sizes_too_small},
     maintenance::defrag::invalid_windows,
     members::{
         objects::missing_stateful_set_steps,
         problems::{
-            blocked_drain, invalid_flags, missing_pod, pod_not_running, unknown_name_in_annotation,
+            blocked_drain, missing_pod, pod_not_running, unknown_name_in_annotation,
             unresponsive_member, unschedulable_pod,
         },
         shared_objects::shared_object_steps,

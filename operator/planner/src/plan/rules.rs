@@ -1,11 +1,8 @@
 //! The order in which the subjects choose the next step.
 
-use self::Decide::{ReadOnly, WithStatus};
-use crate::facts::volumes::depends_on_deleted_volumes;
-use crate::message::Reason;
-use crate::plan::problems::await_retries;
 use crds::{EtcdClusterStatus, status::OperationType};
 
+use self::Decide::{ReadOnly, WithStatus};
 use crate::{
     backups::{
         archiver::maintain_backups,
@@ -18,7 +15,11 @@ use crate::{
         loaded::is_reload_pending,
         tls::plan_tls_change,
     },
-    facts::{Facts, members::are_all_ready, volumes::sizes_too_small},
+    facts::{
+        Facts,
+        members::are_all_ready,
+        volumes::{depends_on_deleted_volumes, sizes_too_small},
+    },
     maintenance::{
         alarms::clear_alarms,
         compaction::compact_early,
@@ -37,13 +38,14 @@ use crate::{
         stopped::stop_or_start_members,
         waiting::{await_quorum, report_unknown_cluster},
     },
+    message::Reason,
     ownership::{
         cluster_id::isolate_foreign_members,
         conflicts::{await_volumes, is_tls_mode_known, resolve_conflicts},
         moved::stop_moved_members,
         returned::{isolation_step, report_older_data},
     },
-    plan::standby::keep_site_role,
+    plan::{problems::await_retries, standby::keep_site_role},
     recovery::{report::report_lost_quorum, request::refuse_recovery, steps::recover_quorum},
     rollout::{
         failed::update_failed_members,

@@ -1,12 +1,11 @@
 //! The messages about a lost quorum, and about what a recovery loses.
 
-use crate::message::Reason;
 use crds::{EtcdClusterStatus, status::LogEntry};
 use serde_json::json;
 
 use crate::{
     facts::{Facts, members::data_loss, quorum},
-    message::ConditionReason,
+    message::{ConditionReason, Reason},
     names::RECOVER,
     recovery::request::{is_pod_timeout_over, is_stale},
     step::verdict::Verdict,

@@ -1,7 +1,5 @@
 //! Reads and checks the annotation that requests a recovery.
 
-use crate::message::ConditionReason;
-use crate::message::Reason;
 use std::{collections::BTreeSet, time::Duration};
 
 use contract::Action;
@@ -19,6 +17,7 @@ use crate::{
         members::{data_loss, may_have_data},
         quorum,
     },
+    message::{ConditionReason, Reason},
     names::{FENCE, RECOVER, REPLACE},
     observed::{member::ObservedMember, pod::ObservedPod},
     recovery::report::missing_members_verdict,

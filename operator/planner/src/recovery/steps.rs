@@ -1,6 +1,5 @@
 //! The steps of a recovery: stop all other members, then start the survivor alone.
 
-use crate::message::Reason;
 use contract::Action;
 use crds::{
     EtcdClusterStatus,
@@ -10,6 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::{
     facts::Facts,
+    message::Reason,
     names::RECOVER,
     observed::{member::ObservedMember, pod::ObservedPod},
     recovery::request::{

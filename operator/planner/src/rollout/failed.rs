@@ -1,8 +1,5 @@
 //! Gives the current spec to members that do not run, outside of the rolling update.
 
-use crate::facts::held::{PodKind, held_spec};
-use crate::message::Reason;
-use crate::{observed::pod::ObservedPod, safety::allows};
 use contract::Action;
 use crds::EtcdClusterStatus;
 
@@ -10,12 +7,14 @@ use crate::{
     desired::TemplateId,
     facts::{
         Facts,
+        held::{PodKind, held_spec},
         members::unneeded_leaving_member,
         pods::is_ready_but_unresponsive,
         updates::{needs_update, outdated_members, update_hold_reason},
         volumes::quota_too_small,
     },
-    observed::member::ObservedMember,
+    message::Reason,
+    observed::{member::ObservedMember, pod::ObservedPod},
     rollout::{
         restart::update_stateful_set,
         state::{
@@ -23,6 +22,7 @@ use crate::{
             unready_pod,
         },
     },
+    safety::allows,
     step::{PodStep, Step, deferred::is_deferred, verdict::Verdict},
 };
 

@@ -1,6 +1,5 @@
 //! Restarts the next outdated member with the current spec.
 
-use crate::message::Reason;
 use crds::{
     EtcdClusterStatus,
     status::{Operation, OperationType},
@@ -8,10 +7,10 @@ use crds::{
 
 use crate::{
     facts::{
-        Facts, members::are_all_ready, pods::is_blocked_by_anti_affinity, sites::standby_members,
-        updates::needs_update,
+        Facts, flags::invalid_flags, members::are_all_ready, pods::is_blocked_by_anti_affinity,
+        sites::standby_members, updates::needs_update,
     },
-    members::problems::invalid_flags,
+    message::Reason,
     observed::member::ObservedStatefulSet,
     rollout::state::{UpdateState, is_ready_and_caught_up, is_stuck, update_state},
     step::{

@@ -1,7 +1,5 @@
 //! The state of the rolling update: which member is next, or why none is.
 
-use crate::facts::updates::canary;
-use crate::message::Reason;
 use crds::{EtcdClusterStatus, status::Halted};
 use succession::text::find_problem;
 
@@ -14,7 +12,7 @@ use crate::{
         updates::{outdated_members, update_hold_reason},
         volumes::{depends_on_deleted_volumes, quota_too_small, volume_mismatch},
     },
-    message::ConditionReason,
+    message::{ConditionReason, Reason},
     names::RESTART,
     observed::{
         member::ObservedMember,
@@ -197,8 +195,13 @@ pub(crate) fn canary_wait(
     if !reverted_members(facts, voters, outdated).is_empty() {
         return None;
     }
-    let (ready_since, canary_number) = canary(facts, voters, outdated)?;
     let canary = &facts.observed.spec.update.canary;
+    let updated = voters.iter().filter(|number| !outdated.contains(number));
+    let ready_times = updated.filter_map(|number| {
+        let pod = facts.observed.members.get(number)?.pod.as_ref()?;
+        Some((pod.readiness_changed_at?, *number))
+    });
+    let (ready_since, canary_number) = ready_times.min()?;
     let member = facts.observed.names.member(canary_number);
     if canary.pause_after_canary {
         let message = format!(

@@ -3,13 +3,12 @@
 //! A cluster accepts a server of an older etcd version only after a downgrade to that version is enabled and all
 //! databases have its storage version. So the downgrade comes first, and members keep their version until then.
 
-use crate::message::Reason;
 use crate::{
     facts::{
         Facts,
         updates::{pending_upgrade_backup, update_hold_reason, version_obstacle, version_problem},
     },
-    message::ConditionReason,
+    message::{ConditionReason, Reason},
     rollout::state::UpdateState,
     step::{EtcdStep, Step, deferred::is_deferred, verdict::Verdict},
     versions::{Number, etcd_version, highest_version, text},

@@ -1,11 +1,10 @@
 //! Reports whether the members of a standby follow their primary.
 
-use crate::message::Reason;
 use succession::text::find_problem;
 
 use crate::{
     facts::Facts,
-    message::normalize_message,
+    message::{Reason, normalize_message},
     step::{Step, verdict::Verdict},
 };
 

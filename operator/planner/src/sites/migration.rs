@@ -15,7 +15,6 @@
 pub mod policies;
 pub(crate) mod services;
 
-use crate::message::Reason;
 use std::time::Duration;
 
 use crds::{
@@ -30,7 +29,7 @@ use kube::ResourceExt;
 
 use crate::{
     facts::{Facts, sites::is_migrating},
-    message::{ConditionReason, truncate_message},
+    message::{ConditionReason, Reason, truncate_message},
     names::{CLIENT_PORT, CUTOVER, Names},
     sites::migration::services::{
         find_failure, find_lost_address, find_refusal, find_unmoved, is_any_moved, move_services,

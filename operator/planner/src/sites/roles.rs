@@ -9,7 +9,6 @@
 //!
 //! Each request can be repeated, so the operator may die at any step. It never calls the other site.
 
-use crate::message::Reason;
 use contract::Action;
 use crds::{
     EtcdClusterStatus,
@@ -27,7 +26,7 @@ use succession::{
 
 use crate::{
     facts::Facts,
-    message::{ConditionReason, normalize_message},
+    message::{ConditionReason, Reason, normalize_message},
     names::{DEMOTE, REJOIN},
     sites::following::report_following,
     step::{

@@ -1,7 +1,5 @@
 //! The conditions in the status of a cluster.
 
-use crate::message::Reason;
-use crate::status::spread::spread_condition;
 use crds::{
     EtcdClusterStatus,
     status::{OperationType, condition},
@@ -21,8 +19,9 @@ use crate::{
         quorum,
         sites::is_migrating,
     },
-    message::{ConditionReason, truncate_message},
+    message::{ConditionReason, Reason, truncate_message},
     rollout::state::{UpdateState, update_state},
+    status::spread::spread_condition,
     step::verdict::Verdict,
 };
 

@@ -1,7 +1,6 @@
 //! The status of a site that is not the primary. The usual rules would call it a cluster without a quorum, or a healthy
 //! one.
 
-use crate::message::Reason;
 use crds::{
     EtcdClusterStatus,
     replication::SiteRole,
@@ -11,7 +10,7 @@ use succession::text::find_problem;
 
 use crate::{
     facts::{Facts, members::is_hibernated},
-    message::{ConditionReason, normalize_message, truncate_message},
+    message::{ConditionReason, Reason, normalize_message, truncate_message},
     status::{conditions::build_condition, endpoint_host},
     step::verdict::Verdict,
 };

@@ -20,12 +20,31 @@ pub(super) fn spread_condition(
             .iter()
             .any(|number| facts.observed.names.member(*number) == member.name)
     };
-    let members: Vec<&MemberStatus> = status.members.iter().filter(is_counted).collect();
-    let tolerated = members.len().saturating_sub(quorum(members.len()));
-    if tolerated == 0 {
+    let mut members: Vec<&MemberStatus> = status.members.iter().filter(is_counted).collect();
+    if members.len() <= quorum(members.len()) {
         let message = "with fewer than three members, the loss of any one costs the quorum";
         return (false, ConditionReason::new(Reason::SingleMember, message));
     }
+
+    let working = numbers
+        .iter()
+        .filter(|number| facts.is_working(**number))
+        .count();
+    let tolerated = working.saturating_sub(quorum(members.len()));
+    if tolerated == 0 {
+        let message = "so few members are healthy that the quorum can spare none";
+        return (
+            false,
+            ConditionReason::new(Reason::MembersNotReady, message),
+        );
+    }
+    members.retain(|member| {
+        facts
+            .observed
+            .names
+            .parse_member_name(&member.name)
+            .is_some_and(|number| facts.is_working(number))
+    });
 
     let find_crowded = |place_of: fn(&MemberStatus) -> Option<&str>| {
         let mut places = members

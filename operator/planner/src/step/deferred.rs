@@ -1,10 +1,9 @@
 //! Deferred steps. Steps for Services, NetworkPolicies, certificates, PVCs and pod templates are deferred when they
 //! fail: they are retried after a backoff, while repairs and restarts continue. Little else depends on them.
 
-use crate::message::Reason;
 use crate::{
     facts::Facts,
-    message::ConditionReason,
+    message::{ConditionReason, Reason},
     step::{SetStep, SharedStep, Step, VolumeStep, WalStep, verdict::Verdict},
 };
 

@@ -1,7 +1,9 @@
 //! What a rule answers: a step, and the reasons for it.
 
-use crate::message::Reason;
-use crate::{message::ConditionReason, step::Step};
+use crate::{
+    message::{ConditionReason, Reason},
+    step::Step,
+};
 
 /// The decision of a rule, with its reasons.
 #[derive(Clone, Debug)]

@@ -1,6 +1,5 @@
 //! Expands PVCs, and reports volumes that stay too small.
 
-use crate::message::Reason;
 use std::time::Duration;
 
 use crds::quantity;
@@ -10,7 +9,7 @@ use crate::{
         Facts,
         volumes::{MemberPvc, min_volume_bytes},
     },
-    message::ConditionReason,
+    message::{ConditionReason, Reason},
     observed::member::Volume,
     step::{Step, VolumeStep, WalStep, deferred::first_not_deferred, verdict::Verdict},
     time::saturating_add,

@@ -2,11 +2,9 @@
 //!
 //! The data PVC owns the WAL PVC, so Kubernetes keeps and deletes the two together.
 
-use crate::facts::volumes::are_volumes_expendable;
-use crate::message::Reason;
-
 use crate::{
-    facts::Facts,
+    facts::{Facts, volumes::are_volumes_expendable},
+    message::Reason,
     observed::member::Volume,
     step::{Step, VolumeStep, WalStep, deferred::first_not_deferred, verdict::Verdict},
 };

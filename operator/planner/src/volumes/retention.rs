@@ -1,15 +1,14 @@
 //! The PVCs of removed members: how long they are kept.
 
-use crate::message::Reason;
-use crate::{
-    facts::{ownership::conflicting_objects, volumes::needed_deleted_volumes},
-    message::ConditionReason,
+use crds::{
+    cluster::{RepairMode, RetainPolicy},
+    replication::SiteRole,
+    status::OperationType,
 };
-use crds::{cluster::RepairMode, replication::SiteRole};
-use crds::{cluster::RetainPolicy, status::OperationType};
 
 use crate::{
-    facts::Facts,
+    facts::{Facts, ownership::conflicting_objects, volumes::needed_deleted_volumes},
+    message::{ConditionReason, Reason},
     observed::member::{RETIRED_BY_RESTORE, Volume},
     step::{Step, VolumeStep, deferred::first_not_deferred, verdict::Verdict},
     time::saturating_add,

@@ -1,7 +1,5 @@
 //! Truth tables of the planners for users, roles and `spec.auth`.
 
-use planner::message::Reason;
-use planner::observed::access::{AllNames, Change, Keys, Password, PasswordCheck, Store, Version};
 use std::collections::{BTreeMap, BTreeSet};
 
 use crds::{EtcdRole, EtcdUser, status::AccessStatus, users::Access};
@@ -18,9 +16,12 @@ use planner::{
             KubernetesIssuer, ObservedConfigMap, ObservedPod, ObservedSettings, SettingsPlan, Step,
         },
     },
-    message::ConditionReason,
+    message::{ConditionReason, Reason},
     names::{ACCESS_FINALIZER, Names, Side},
-    observed::pod::INVALID_FLAGS,
+    observed::{
+        access::{AllNames, Change, Keys, Password, PasswordCheck, Store, Version},
+        pod::INVALID_FLAGS,
+    },
     pki::{Certificate, Issuer, LEAF_LIFETIME},
 };
 use serde::de::DeserializeOwned;

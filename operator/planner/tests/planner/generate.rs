@@ -1,6 +1,5 @@
 //! Generates arbitrary observed states of a cluster from random bytes, so that proptest can shrink them.
 
-use planner::message::Reason;
 use std::{borrow::Cow, collections::BTreeMap};
 
 use contract::{Action, Record, Termination};
@@ -16,6 +15,7 @@ use planner::{
     desired::TemplateId,
     etcd::{Alarm, AlarmKind, Hash, Member, StatusReport},
     facts::quorum,
+    message::Reason,
     metadata::ObjectVersion,
     names::Names,
     observed::{

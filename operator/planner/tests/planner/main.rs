@@ -15,7 +15,6 @@ mod rules;
 mod sites;
 mod tls;
 
-use planner::message::Reason;
 use std::collections::BTreeMap;
 
 use crds::status::{Abandoned, OperationType, condition};
@@ -23,6 +22,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use planner::{
     etcd::{Member, SnapshotRoom},
     facts::Facts,
+    message::Reason,
     observed::{Observed, ObservedNode},
     plan::plan,
     step::{RecordStep, SetStep, Step},

@@ -7,8 +7,7 @@ use kube::ResourceExt;
 use planner::{
     desired::migration::{move_patch, moved_selector, pod_names},
     names::{CUTOVER, EARLIER_REPLICAS, MIGRATE_TO, STOPPED_FOR},
-    observed::Observed,
-    observed::access::Password,
+    observed::{Observed, access::Password},
     plan::plan,
     step::{Step, migration::MigrationStep},
 };

@@ -1,7 +1,6 @@
 //! One truth table for each rule of the planner: a change to a cluster of three healthy members, and the rule's
 //! decision.
 
-use planner::message::Reason;
 use std::collections::BTreeSet;
 
 use contract::{Action, Termination};
@@ -14,6 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use planner::{
     etcd::{Alarm, AlarmKind, Member, StatusReport},
     facts::Facts,
+    message::Reason,
     names::{ADOPT, CLIENTS_MOVED, DEFRAGMENT, FINAL_BACKUP_FINALIZER, RECOVER},
     observed::{
         DeferredStep, Foreign, Observed, ObservedNode,

@@ -1,13 +1,11 @@
 //! What must last when another tool recreates the EtcdCluster. The PVCs own the CAs too, and have the list of completed
 //! restores. An annotation tells a copy of the EtcdCluster to wait for them.
 
-use crds::quantity;
-use crds::{EtcdCluster, cluster::DEFAULT_VOLUME_SIZE};
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use crds::{EtcdCluster, cluster::DEFAULT_VOLUME_SIZE, quantity};
 use k8s_openapi::{
     Resource,
     api::core::v1::{PersistentVolumeClaim, Secret},
-    apimachinery::pkg::apis::meta::v1::OwnerReference,
+    apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::OwnerReference},
 };
 use kube::{Resource as _, ResourceExt};
 use planner::{

@@ -54,6 +54,17 @@ enum Next {
     AwaitObjection,
 }
 
+fn is_same_cluster(one: &Writer, other: &Writer) -> bool {
+    one.name == other.name && one.uid == other.uid
+}
+
+fn can_share(one: &Writer, other: &Writer) -> bool {
+    one.site.is_some()
+        && other.site.is_some()
+        && one.site != other.site
+        && !is_same_cluster(one, other)
+}
+
 /// One cluster's view of the records.
 pub(super) struct Ownership {
     archive: Archive,
@@ -114,18 +125,36 @@ impl Ownership {
 
     fn decide(&self) -> Result<Next, Error> {
         let writer = &self.writer;
-        let is_own =
-            |record: &Record| record.writer.name == writer.name && record.writer.uid == writer.uid;
-        let Some(position) = self.records.iter().rposition(|record| record.owns) else {
+        let is_own = |record: &Record| is_same_cluster(&record.writer, writer);
+
+        // Each site has at most one owner. An owner without a site is the only one.
+        let mut owners: Vec<(usize, &Writer)> = Vec::new();
+        for (position, record) in self
+            .records
+            .iter()
+            .enumerate()
+            .filter(|(_, record)| record.owns)
+        {
+            owners.retain(|(_, owner)| can_share(owner, &record.writer));
+            owners.push((position, &record.writer));
+        }
+        owners.retain(|(_, owner)| !can_share(owner, writer));
+        let rival = owners
+            .iter()
+            .rfind(|(_, owner)| !is_same_cluster(owner, writer));
+        let Some(&(position, owner)) = rival.or(owners.last()) else {
             return Ok(Next::Own);
         };
-        let (earlier, requests) = self.records.split_at(position + 1);
-        let owner = &earlier[position].writer;
-
-        let is_owner = is_own(&earlier[position]);
-        if is_owner || (owner.is_site && writer.is_site) {
-            let is_settled = requests.is_empty() && owner.is_site == writer.is_site;
-            return Ok(if is_settled { Next::Write } else { Next::Own });
+        let (earlier, later) = self.records.split_at(position + 1);
+        if rival.is_none() {
+            let is_asked = later
+                .iter()
+                .any(|record| !can_share(&record.writer, writer));
+            return Ok(if is_asked || owner.site != writer.site {
+                Next::Own
+            } else {
+                Next::Write
+            });
         }
 
         // The token names this very record, so an annotation that is left behind or copied has no effect.
@@ -142,7 +171,7 @@ impl Ownership {
                 uid: owner.uid.clone(),
                 token,
             })
-        } else if requests.iter().any(is_own) {
+        } else if later.iter().any(is_own) {
             Ok(Next::AwaitObjection)
         } else {
             Ok(Next::Ask)
@@ -263,14 +292,19 @@ mod tests {
         let mut primary = cluster(&archive, "east/db", "a");
         primary.acquire().await.unwrap();
         let mut standby = cluster(&archive, "west/db", "b");
-        standby.writer.is_site = true;
+        standby.writer.site = Some("west".to_owned());
         refusal_token(&mut standby).await;
 
-        primary.writer.is_site = true;
+        primary.writer.site = Some("east".to_owned());
         primary.acquire().await.unwrap();
         standby.acquire().await.unwrap();
         primary.acquire().await.unwrap();
-        refusal_token(&mut cluster(&archive, "staging/db", "c")).await;
+        assert_eq!(primary.records.len(), 3);
+        for site in [None, Some("east"), Some("west")] {
+            let mut copy = cluster(&archive, "staging/db", "c");
+            copy.writer.site = site.map(str::to_owned);
+            refusal_token(&mut copy).await;
+        }
     }
 
     #[tokio::test(start_paused = true)]

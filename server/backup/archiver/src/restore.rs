@@ -7,7 +7,6 @@ use std::{
 
 use anyhow::{Context, ensure};
 use archive::{Archive, Listing, plan};
-
 use config::{BackupRestore, RestoreOutput};
 use contract::{IDENTITY_FILE, Identity, backup::Restored};
 use datadir::{folder_of, read_identity, sync_folder, write_synced};

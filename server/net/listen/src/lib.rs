@@ -13,11 +13,11 @@ mod http1;
 pub mod http2_debug;
 mod options;
 pub mod pprof;
+mod secure;
 mod service;
 mod socket;
 
 use std::{
-    future::pending,
     net::SocketAddr,
     sync::{
         Arc, LazyLock,
@@ -31,7 +31,7 @@ use bytes::Bytes;
 use http2::PREFACE;
 use process::files;
 use serde_json::json;
-use tls::{Acceptor, Reason, Rejected, TlsStream};
+use tls::{Acceptor, Reason, Rejected};
 use tokio::{
     io::AsyncReadExt,
     sync::{OwnedSemaphorePermit, Semaphore, watch},
@@ -45,6 +45,7 @@ use tracing::{debug, warn};
 
 use self::{
     clients::ClientRegistration,
+    secure::SecureStream,
     service::{Peer, Service},
     socket::RawSocket,
 };
@@ -127,7 +128,7 @@ pub enum TlsMode {
 }
 
 /// The stream below HTTP. The TLS variant is boxed, so that plain connections stay small.
-type Stream = Either<RawSocket, Box<TlsStream<RawSocket>>>;
+type Stream = Either<RawSocket, Box<SecureStream>>;
 
 /// Serves routes on a bound socket until `stop` turns true, then drains open requests briefly. `kind` is [`CLIENT`],
 /// [`PEER`], or any other label for a port that serves metrics or health.
@@ -223,7 +224,7 @@ impl Listener {
             opened = Box::pin(self.negotiate(stream, &mut service.remote_end)) => opened,
             () = wait_for_stop(&mut stop) => None,
         };
-        let Some((stream, first_bytes)) = opened else {
+        let Some((mut stream, first_bytes)) = opened else {
             return;
         };
 
@@ -232,32 +233,15 @@ impl Listener {
             (self.kind == CLIENT).then(|| ClientConnectionCount::new(uses_tls));
         // While a TLS client with a certificate is connected, `clients::router` lists it with its name and CA.
         let _registration = match &stream {
-            Either::Right(stream) if self.kind == CLIENT => Acceptor::name_and_ca_of(stream)
+            Either::Right(stream) if self.kind == CLIENT => Acceptor::name_and_ca_of(&stream.tls)
                 .map(|names| ClientRegistration::new(names, service.remote_end.remote)),
             _ => None,
         };
 
-        let withdrawn = match (&stream, trust) {
-            (Either::Right(stream), Some(trust)) => trust.until_withdrawn(stream),
-            _ => None,
-        };
-        let cut_off = withdrawn
-            .map(|withdrawn| stop_when_withdrawn(withdrawn, &mut stop, service.remote_end.remote));
-        tokio::select! {
-            biased;
-            () = self.serve_http(stream, first_bytes, service, stop) => {}
-            () = async { if let Some(cut_off) = cut_off { _ = cut_off.await } else { pending().await } } => {}
+        if let (Either::Right(stream), Some(trust)) = (&mut stream, trust) {
+            stream.end_with_trust(trust, &mut stop, service.remote_end.remote);
         }
-    }
 
-    async fn serve_http(
-        &self,
-        stream: Stream,
-        first_bytes: Bytes,
-        service: Service,
-        mut stop: watch::Receiver<bool>,
-    ) {
-        let uses_tls = service.remote_end.secured;
         let result = if first_bytes == PREFACE {
             if let Some(delay) = service
                 .visit
@@ -311,7 +295,7 @@ impl Listener {
                 remote_end.user = acceptor
                     .user_of(&stream)
                     .map(|user| CommonName(user.into()));
-                Either::Right(Box::new(stream))
+                Either::Right(Box::new(SecureStream::new(stream)))
             }
         };
 
@@ -323,28 +307,6 @@ impl Listener {
             }
         }
     }
-}
-
-/// Gives a connection its own `stop` signal, which also turns true when the client is no longer trusted. Open requests
-/// may then finish as at a shutdown. The task ends when the connection must be cut.
-fn stop_when_withdrawn(
-    withdrawn: impl Future<Output = String> + Send + 'static,
-    stop: &mut watch::Receiver<bool>,
-    remote: Option<SocketAddr>,
-) -> AbortOnDropHandle<()> {
-    let (stop_connection, own_stop) = watch::channel(false);
-    let mut server_stop = std::mem::replace(stop, own_stop);
-    AbortOnDropHandle::new(tokio::spawn(async move {
-        tokio::select! {
-            () = wait_for_stop(&mut server_stop) => {}
-            error = withdrawn => {
-                let remote = remote.map(|remote| remote.to_string());
-                warn!("remote-addr" = remote, error, "closing a connection whose certificate is no longer trusted");
-            }
-        }
-        stop_connection.send_replace(true);
-        tokio::time::sleep(DRAIN_TIMEOUT).await;
-    }))
 }
 
 /// Reads until the input either is the whole HTTP/2 preface or differs from it. Returns the bytes that were read.

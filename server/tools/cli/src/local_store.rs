@@ -7,10 +7,13 @@ use std::{
     env,
     fs::{self, DirBuilder, File, Metadata},
     io::{self, Read, Write},
-    os::unix::{
-        fs::{DirBuilderExt, MetadataExt},
-        net::UnixStream,
-        process::CommandExt,
+    os::{
+        fd::AsRawFd,
+        unix::{
+            fs::{DirBuilderExt, MetadataExt},
+            net::UnixStream,
+            process::CommandExt,
+        },
     },
     path::{Path, PathBuf},
     process::{Command, Stdio},
@@ -106,7 +109,12 @@ impl LocalStore {
                 warn!(error = format_error(&error), "could not restart the store");
                 sleep(RESTART_BACKOFF);
             }
-            let text = fs::read_to_string(self.folder.join(PID_FILE)).unwrap_or_default();
+            // The folder may have been moved while the store started.
+            let path = format!(
+                "/proc/self/fd/{}/{PID_FILE}",
+                self.opened_folder.as_raw_fd()
+            );
+            let text = fs::read_to_string(path).unwrap_or_default();
             pid = text.trim().parse().ok().and_then(Pid::from_raw).or(pid);
             sleep(CHECK_INTERVAL);
         }

@@ -1,15 +1,5 @@
 //! The first half of a restore: it begins, and fills the new PVC while the old cluster serves.
 
-use crate::message::Reason;
-use crate::{archive::Origin, backups::origin::Source};
-use crate::{
-    backups::{origin::earlier_moment_warning, restore::placement_pod_name},
-    facts::{
-        held::{PodKind, held_spec},
-        members::{is_available, running_pod},
-        updates::needs_update,
-    },
-};
 use std::time::Duration;
 
 use contract::backup::{BaseInfo, Restored};
@@ -22,14 +12,20 @@ use crds::{
 use kube::ResourceExt;
 
 use crate::{
-    archive::Location,
+    archive::{Location, Origin},
     backups::{
         copies::find_staleness,
-        origin::pending_bootstrap_source,
-        restore::{Restore, current_task_pod_name, find_obstacle, with_detail},
+        origin::{Source, earlier_moment_warning, pending_bootstrap_source},
+        restore::{Restore, current_task_pod_name, find_obstacle, placement_pod_name, with_detail},
         undo::current_undo,
     },
-    facts::{Facts, updates::version_problem},
+    facts::{
+        Facts,
+        held::{PodKind, held_spec},
+        members::{is_available, running_pod},
+        updates::{needs_update, version_problem},
+    },
+    message::Reason,
     names::Side,
     observed::{
         backups::{Progress, START_TIMEOUT, StagedMember},

@@ -1,6 +1,5 @@
 //! The second half of a restore: from the old members to the restored one.
 
-use crate::message::Reason;
 use std::time::Duration;
 
 use contract::Action;
@@ -12,8 +11,8 @@ use crate::{
         copies::list_completed_restores,
         restore::{Restore, with_detail},
     },
-    facts::members::is_access_applied,
-    facts::{Facts, hex, quorum},
+    facts::{Facts, hex, members::is_access_applied, quorum},
+    message::Reason,
     observed::member::{ObservedMember, RETIRED_BY_RESTORE},
     step::{
         PodStep, RecordStep, SetStep, Step, VolumeStep,
@@ -44,7 +43,6 @@ pub(crate) fn switch_to_restored_member(
             // These fields of the status describe the old members, so they are reset.
             status.abandoned = None;
             status.reclaimed = None;
-            status.halted = None;
             if restore.progress().is_bootstrap {
                 let now = Time(facts.observed.now);
                 status.created_from_backup_at.get_or_insert(now);

@@ -1,6 +1,5 @@
 //! Which clients may call the source, according to the NetworkPolicies of its namespace.
 
-use kube::core::SelectorExt;
 use std::collections::BTreeMap;
 
 use k8s_openapi::{
@@ -10,7 +9,7 @@ use k8s_openapi::{
     },
     apimachinery::pkg::{apis::meta::v1::LabelSelector, util::intstr::IntOrString},
 };
-use kube::core::Selector;
+use kube::core::{Selector, SelectorExt};
 
 /// Whether a selector matches an object with these labels.
 pub fn selects(selector: &LabelSelector, labels: &BTreeMap<String, String>) -> bool {

@@ -1,6 +1,5 @@
 //! The source's StatefulSet and Services: whether the operator may and can take their clients, and doing that.
 
-use crate::message::Reason;
 use crds::migration::{MigrationStatus, SourceService};
 use kube::ResourceExt;
 
@@ -10,7 +9,7 @@ use crate::{
         migration::{describe_service, move_patch, moved_selector, pod_names, pod_names_slice},
     },
     facts::Facts,
-    message::ConditionReason,
+    message::{ConditionReason, Reason},
     names::{CLIENT_PORT, LOST_ADDRESS, MIGRATE_TO},
     sites::migration::policies::allowed_peers,
     step::{Step, deferred::first_not_deferred, migration::MigrationStep, verdict::Verdict},
