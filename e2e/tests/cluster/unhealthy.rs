@@ -19,7 +19,7 @@ use proto::{
         HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
     },
 };
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 const THREE: [Kind; 3] = [Kind::Cairn; 3];
 const ALL: [usize; 3] = [0, 1, 2];
@@ -272,6 +272,20 @@ async fn probes_fail_while_a_majority_of_disks_hangs() {
         for member in size / 2..size {
             bed.inject(member, HANG);
         }
+
+        // A probe that arrives before the verdict waits for it.
+        let mut kv = KvClient::new(channel(bed.servers[0].url()));
+        let request = PutRequest {
+            key: "late".into(),
+            ..PutRequest::default()
+        };
+        assert!(
+            timeout(Duration::from_millis(1500), kv.put(request))
+                .await
+                .is_err()
+        );
+        assert_eq!(fetch(&bed.servers[0], "/readyz").0, 503);
+
         for server in &bed.servers {
             eventually("a failed probe", async || {
                 (grpc_health(server).await == ServingStatus::NotServing)
@@ -386,6 +400,20 @@ async fn nothing_changes_if_all_disks_are_slow() {
             .iter()
             .all(|server| !server.log().contains(UNHEALTHY))
     );
+}
+
+#[tokio::test]
+#[ignore = "ten seconds of waiting: make full SHARD=unhealthy"]
+async fn hung_leader_stays_if_the_quorum_needs_its_disk() {
+    let mut bed = Bed::start(&THREE, &[]).await;
+    let client = bed.start_client(go(), &[0]);
+    let term = status(bed.servers[0].url()).await.raft_term;
+    bed.inject(2, Fault::Killed);
+    bed.inject(0, HANG);
+    sleep(Duration::from_secs(8)).await;
+    bed.heal();
+    wait_until_served_by(&client, &bed.ids[..1]).await;
+    assert_eq!(status(bed.servers[0].url()).await.raft_term, term);
 }
 
 #[tokio::test]

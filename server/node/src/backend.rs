@@ -417,7 +417,7 @@ impl Backend for NodeBackend {
         shared.site.check_primary().is_ok()
             && !lacks_leader
             && !(stops_on_defrag && is_defragmenting)
-            && self.probe_problem().is_none()
+            && health::probe_problem(shared).is_none()
     }
 
     fn eviction(&self) -> &Arc<Eviction> {
@@ -428,8 +428,8 @@ impl Backend for NodeBackend {
         health::problem(&self.shared)
     }
 
-    fn probe_problem(&self) -> Option<String> {
-        health::probe_problem(&self.shared)
+    async fn probe_problem(&self) -> Option<String> {
+        health::settled_probe_problem(&self.shared).await
     }
 
     fn needs_credentials(&self) -> bool {

@@ -23,6 +23,10 @@ const SECOND_ROUND_AFTER: Duration = Duration::from_secs(5);
 /// probes fail, and after the second it reports a hung disk.
 const BLOCKED_RAFT_ELECTION_TIMEOUTS: u32 = 2;
 const HUNG_RAFT_ELECTION_TIMEOUTS: u32 = 5;
+/// A single member's raft thread is late after this many ticks.
+const LATE_RAFT_TICKS: u32 = 3;
+/// A probe waits for progress for at most this many election timeouts. A hang is known earlier.
+const PROBE_WAIT_ELECTION_TIMEOUTS: u32 = 3;
 /// The field of a report by which a member says that it accepts a proposal only in its term.
 const CHECKS_TERMS: &str = "checks-terms=true";
 
@@ -166,13 +170,16 @@ fn explain(reason: Reason) -> &'static str {
 
 fn verdict(shared: &Shared) -> Verdict {
     let state = shared.health.state.lock();
+    let is_late_by = |limit| {
+        state.updated_at.is_some_and(|at| shared.now() > at + limit)
+            && shared.published.load().members.len() == 1
+    };
     let is_hung_for = |timeouts: u32| {
-        let limit = timeouts * shared.settings.election_timeout;
-        let is_hung = state.updated_at.is_some_and(|at| shared.now() > at + limit)
-            && shared.published.load().members.len() == 1;
-        is_hung.then_some(Reason::HungDisk)
+        is_late_by(timeouts * shared.settings.election_timeout).then_some(Reason::HungDisk)
     };
     Verdict {
+        is_in_doubt: state.verdict.is_in_doubt
+            || is_late_by(LATE_RAFT_TICKS * shared.settings.tick),
         reason: state
             .verdict
             .reason
@@ -203,6 +210,20 @@ pub(crate) fn probe_problem(shared: &Shared) -> Option<String> {
         .or(blocked_by)
         .or(lacks_quorum.then_some(Reason::NoLeader))?;
     Some(describe(reason, verdict))
+}
+
+/// Like [`probe_problem`], but first waits until a late write has ended or counts as hung. In etcd the probe's read
+/// waits behind such a write.
+pub(crate) async fn settled_probe_problem(shared: &Shared) -> Option<String> {
+    let deadline = shared.now() + PROBE_WAIT_ELECTION_TIMEOUTS * shared.settings.election_timeout;
+    loop {
+        let is_in_doubt = verdict(shared).is_in_doubt;
+        let problem = probe_problem(shared);
+        if problem.is_some() || !is_in_doubt || shared.now() >= deadline {
+            return problem;
+        }
+        sleep(shared.settings.tick / 2).await;
+    }
 }
 
 /// The error for the member's status. Tools take a member with an error for unusable, so a slow one that keeps its

@@ -106,6 +106,8 @@ pub struct Verdict {
     pub blocked_by: Option<Reason>,
     /// Whether its entries wait in vain for their commit, which is the fault of others.
     pub is_commit_hung: bool,
+    /// Whether a write or a commit is late, so that only the next ticks can tell whether it hangs.
+    pub is_in_doubt: bool,
     /// Whether so many voters lack disk space that the rest is no quorum. `None` if that depends on silent ones.
     pub quorum_lacks_space: Option<bool>,
 }
@@ -282,6 +284,7 @@ impl Monitor {
             is_draining: self.may_drain && self.episode.is_some(),
             blocked_by,
             is_commit_hung: driver.is_commit_hung(),
+            is_in_doubt: driver.is_progress_in_doubt(),
             quorum_lacks_space: self.judge_space(driver, now),
         };
 
@@ -305,7 +308,14 @@ impl Monitor {
             self.episode.is_some() || self.vitals.round_trip > self.tick;
 
         // A follower may need entries from the hung disk. No majority is better off then, until another member leads.
-        let hangs = matches!(blocked_by, Some(Reason::HungDisk | Reason::StalledApply));
+        let hangs = match blocked_by {
+            // A successor whose quorum needs this disk would commit nothing either.
+            Some(Reason::HungDisk) => {
+                let is_up = |id: &u64| self.answer_of(*id, now) != Some(Answer::Down);
+                other_voters(driver).filter(is_up).count() >= quorum(driver)
+            }
+            reason => reason == Some(Reason::StalledApply),
+        };
         let must_hand_over = hangs && (self.episode.is_some() || self.vitals.delay() >= limit);
         if must_hand_over && driver.node.raft.state == StateRole::Leader {
             self.transfer_leadership(driver, now);

@@ -9,6 +9,8 @@ use crate::Driver;
 
 /// A write or a commit hangs after this many election timeouts.
 pub(crate) const HUNG_AFTER: u32 = 2;
+/// Without progress for this many ticks, a write or a commit may be about to hang.
+const DOUBTFUL_AFTER_TICKS: usize = 2;
 
 #[derive(Debug, Default)]
 pub(crate) struct Stalls {
@@ -56,6 +58,13 @@ impl Driver {
 
     pub(crate) fn is_commit_hung(&self) -> bool {
         self.is_hung(&self.stalls.commit)
+    }
+
+    /// Whether a write or a commit is late, but does not count as hung yet.
+    pub(crate) fn is_progress_in_doubt(&self) -> bool {
+        [&self.stalls.write, &self.stalls.commit]
+            .into_iter()
+            .any(|stall| stall.ticks >= DOUBTFUL_AFTER_TICKS && !self.is_hung(stall))
     }
 
     /// A leader that hangs too needs no push: it hands over if a better member exists.

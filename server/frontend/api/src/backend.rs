@@ -183,8 +183,9 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn eviction(&self) -> &Arc<Eviction>;
     /// Describes why this member is unhealthy, if it is.
     fn health_problem(&self) -> Option<String>;
-    /// Why probes must fail, if they must: this member drains its clients, or could not get a write committed.
-    fn probe_problem(&self) -> Option<String>;
+    /// Why probes must fail, if they must: this member drains its clients, or could not get a write committed. It
+    /// waits for a write that is late.
+    fn probe_problem(&self) -> impl Future<Output = Option<String>> + Send;
     /// Whether calls must identify their user, because authentication is enabled. Cheap to read.
     fn needs_credentials(&self) -> bool;
     /// Waits until this member has applied every entry that was committed when the call began.

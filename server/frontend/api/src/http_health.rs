@@ -121,7 +121,7 @@ async fn find_health_problem<B: KvBackend>(
     if !serializable && backend.member_state().leader == 0 {
         return Some("RAFT NO LEADER".to_owned());
     }
-    if !serializable && let Some(problem) = backend.probe_problem() {
+    if !serializable && let Some(problem) = backend.probe_problem().await {
         return Some(problem);
     }
     let error = read_one_key(backend, serializable).await.err()?;
@@ -184,7 +184,7 @@ impl Check {
             }
             Self::SerializableRead | Self::LinearizableRead => {
                 let serializable = self == Self::SerializableRead;
-                if !serializable && let Some(problem) = backend.probe_problem() {
+                if !serializable && let Some(problem) = backend.probe_problem().await {
                     return Err(problem);
                 }
                 // With this, a member stays behind its load balancer while its site is a standby, or hands over to one.

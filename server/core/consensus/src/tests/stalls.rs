@@ -54,7 +54,11 @@ fn leader_stays_while_its_entries_are_on_their_way() {
     let mut cluster = led_by_first(&[1, 2, 3]);
     cluster.drops_message = |message| has_type(message, MessageType::MsgApp);
     cluster.propose(1, "a");
-    cluster.run_ticks(10 * TIMEOUT_TICKS);
+    assert!(!cluster.node(1).driver.is_progress_in_doubt());
+    cluster.run_ticks(TIMEOUT_TICKS);
+    assert!(cluster.node(1).driver.is_progress_in_doubt());
+    cluster.run_ticks(9 * TIMEOUT_TICKS);
     assert_eq!(role(&mut cluster, 1), Role::Leader);
+    assert!(!cluster.node(1).driver.is_progress_in_doubt());
     assert!(cluster.node(1).driver.is_commit_hung());
 }
