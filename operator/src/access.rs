@@ -414,7 +414,7 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
     fn cluster(&self) -> Result<&Observed, Error> {
         self.observed.as_ref().ok_or_else(|| Error::Etcd {
             action: "reach the cluster".to_owned(),
-            response: "it does not exist".to_owned(),
+            response: planner::etcd::CallError::connection("it does not exist"),
         })
     }
 
@@ -447,7 +447,9 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
             let request = async {
                 let result = match &self.session {
                     Some(session) => session.change(change).await,
-                    None => Err("no member is reachable".to_owned()),
+                    None => Err(planner::etcd::CallError::connection(
+                        "no member is reachable",
+                    )),
                 };
                 result.map_err(|response| Error::Etcd {
                     action: action.clone(),

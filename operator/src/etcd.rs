@@ -14,7 +14,10 @@ use mtls::{
     login::RootChannel,
 };
 use planner::{
-    etcd::{Alarm, AlarmKind, Entry, Hash, Hashes, LAST_ENTRY, Member, SnapshotRoom, StatusReport},
+    etcd::{
+        Alarm, AlarmKind, CallError, Entry, Hash, Hashes, LAST_ENTRY, Member, SnapshotRoom,
+        StatusReport,
+    },
     pki::PresentedCertificates,
     versions,
 };
@@ -64,117 +67,119 @@ pub trait Etcd: Send + Sync + Sized + 'static {
         &self,
         address: &str,
         timeout: Duration,
-    ) -> impl Future<Output = Result<PresentedCertificates, String>> + Send;
+    ) -> impl Future<Output = Result<PresentedCertificates, CallError>> + Send;
     /// Asks a member, within `timeout`, which of its clients use a client certificate. The operator is left out.
     fn fetch_clients(
         &self,
         address: &str,
         timeout: Duration,
-    ) -> impl Future<Output = Result<Vec<Client>, String>> + Send;
+    ) -> impl Future<Output = Result<Vec<Client>, CallError>> + Send;
     /// Fetches the report of the archiver at this address, within `timeout`.
     fn backup_report(
         &self,
         address: &str,
         timeout: Duration,
-    ) -> impl Future<Output = Result<Report, String>> + Send;
+    ) -> impl Future<Output = Result<Report, CallError>> + Send;
     /// Sends a request, if any, to a member that follows an etcd, and returns its status.
     fn ask_follower(
         &self,
         address: &str,
         request: Option<cutover::Request>,
-    ) -> impl Future<Output = Result<cutover::Status, String>> + Send;
+    ) -> impl Future<Output = Result<cutover::Status, CallError>> + Send;
     /// Fetches the role of a member's site, within `timeout`.
     fn site_status(
         &self,
         address: &str,
         timeout: Duration,
-    ) -> impl Future<Output = Result<SiteStatus, String>> + Send;
+    ) -> impl Future<Output = Result<SiteStatus, CallError>> + Send;
     /// Asks a member for a change of that role. `NotYet` means that the member is still at it.
     fn change_site(
         &self,
         address: &str,
         change: Change,
-    ) -> impl Future<Output = Result<CallOutcome, String>> + Send;
+    ) -> impl Future<Output = Result<CallOutcome, CallError>> + Send;
     /// Fetches one member's status, within `timeout`.
     fn status(
         &self,
         address: &str,
         timeout: Duration,
-    ) -> impl Future<Output = Result<StatusReport, String>> + Send;
+    ) -> impl Future<Output = Result<StatusReport, CallError>> + Send;
     /// Fetches the member list with a linearizable read, which needs a quorum.
     fn members(
         &self,
         addresses: &[String],
-    ) -> impl Future<Output = Result<Vec<Member>, String>> + Send;
+    ) -> impl Future<Output = Result<Vec<Member>, CallError>> + Send;
     /// Whether authentication is enabled.
     fn is_auth_enabled(
         &self,
         addresses: &[String],
-    ) -> impl Future<Output = Result<bool, String>> + Send;
+    ) -> impl Future<Output = Result<bool, CallError>> + Send;
     /// Adds a learner. If it already exists, that counts as done.
     fn add_learner(
         &self,
         addresses: &[String],
         peer_url: &str,
-    ) -> impl Future<Output = Result<CallOutcome, String>> + Send;
+    ) -> impl Future<Output = Result<CallOutcome, CallError>> + Send;
     /// Promotes a learner to a voter.
     fn promote(
         &self,
         addresses: &[String],
         id: u64,
-    ) -> impl Future<Output = Result<CallOutcome, String>> + Send;
+    ) -> impl Future<Output = Result<CallOutcome, CallError>> + Send;
     /// Updates a member's peer URL.
     fn update_peer_url(
         &self,
         addresses: &[String],
         id: u64,
         peer_url: &str,
-    ) -> impl Future<Output = Result<CallOutcome, String>> + Send;
+    ) -> impl Future<Output = Result<CallOutcome, CallError>> + Send;
     /// Removes a member. If it is not in the list, that counts as done.
     fn remove(
         &self,
         addresses: &[String],
         id: u64,
-    ) -> impl Future<Output = Result<CallOutcome, String>> + Send;
+    ) -> impl Future<Output = Result<CallOutcome, CallError>> + Send;
     /// Transfers leadership from the leader at this address to a voter.
     fn move_leader(
         &self,
         leader: &str,
         to: u64,
-    ) -> impl Future<Output = Result<CallOutcome, String>> + Send;
+    ) -> impl Future<Output = Result<CallOutcome, CallError>> + Send;
     /// Lists the active alarms.
     fn alarms(
         &self,
         addresses: &[String],
-    ) -> impl Future<Output = Result<Vec<Alarm>, String>> + Send;
+    ) -> impl Future<Output = Result<Vec<Alarm>, CallError>> + Send;
     /// Disarms an alarm. If it is not active, that counts as done.
     fn disarm(
         &self,
         addresses: &[String],
         alarm: Alarm,
-    ) -> impl Future<Output = Result<CallOutcome, String>> + Send;
+    ) -> impl Future<Output = Result<CallOutcome, CallError>> + Send;
     /// Enables a downgrade to a version, or cancels it with `None`. Enabling one that is in progress counts as done.
     fn downgrade(
         &self,
         addresses: &[String],
         to: Option<&str>,
-    ) -> impl Future<Output = Result<CallOutcome, String>> + Send;
+    ) -> impl Future<Output = Result<CallOutcome, CallError>> + Send;
     /// Compacts the history before this revision. If it is already compacted, that counts as done.
     fn compact(
         &self,
         addresses: &[String],
         revision: i64,
-    ) -> impl Future<Output = Result<CallOutcome, String>> + Send;
+    ) -> impl Future<Output = Result<CallOutcome, CallError>> + Send;
     /// Whether the history before this revision is compacted.
     fn is_compacted(
         &self,
         addresses: &[String],
         revision: i64,
-    ) -> impl Future<Output = Result<bool, String>> + Send;
+    ) -> impl Future<Output = Result<bool, CallError>> + Send;
     /// Defragments one member, which may take minutes. `NotYet` means that it is still running; a repeated call waits
     /// for the same defragmentation.
-    fn defragment(&self, address: &str)
-    -> impl Future<Output = Result<CallOutcome, String>> + Send;
+    fn defragment(
+        &self,
+        address: &str,
+    ) -> impl Future<Output = Result<CallOutcome, CallError>> + Send;
     /// Hashes the keys of the members at these addresses. Members that fail are omitted from the result.
     ///
     /// This reads all keys, which may take minutes. `None` means that hashing is still running. A repeated call waits
@@ -183,7 +188,7 @@ pub trait Etcd: Send + Sync + Sized + 'static {
         &self,
         addresses: &[String],
         alarms: &[Alarm],
-    ) -> impl Future<Output = Result<Option<Hashes>, String>> + Send;
+    ) -> impl Future<Output = Result<Option<Hashes>, CallError>> + Send;
 }
 
 /// A connection that records its calls in the current trace, and propagates the trace to the server.
@@ -240,7 +245,7 @@ impl Grpc {
         settings: &ConnectionSettings,
         address: &str,
         timeout: Duration,
-    ) -> Result<Traced, String> {
+    ) -> Result<Traced, CallError> {
         let dialer = self.dialer.for_cluster(settings);
         Ok(Traced {
             channel: dialer.root_channel(address, timeout).await?,
@@ -254,12 +259,12 @@ impl Grpc {
         addresses: &[String],
         timeout: Duration,
         call: F,
-    ) -> Result<T, String>
+    ) -> Result<T, CallError>
     where
         F: Fn(Traced) -> Fut,
         Fut: Future<Output = Result<T, tonic::Status>>,
     {
-        let mut last_error = "no member is reachable".to_owned();
+        let mut last_error = CallError::connection("no member is reachable");
         for address in addresses {
             let attempt = async {
                 let channel = self.dialer.root_channel(address, timeout).await?;
@@ -268,12 +273,12 @@ impl Grpc {
                     address: address.clone(),
                 })
                 .await;
-                response.map_err(|status| format!("{address}: {}", status.message()))
+                response.map_err(|status| refusal(&status).at(address))
             };
             match tokio::time::timeout(timeout, attempt).await {
                 Ok(Ok(response)) => return Ok(response),
                 Ok(Err(error)) => last_error = error,
-                Err(_) => last_error = format!("{address}: no answer in time"),
+                Err(_) => last_error = CallError::Timeout.at(address),
             }
         }
         Err(last_error)
@@ -314,33 +319,37 @@ impl Etcd for Grpc {
         &self,
         address: &str,
         timeout: Duration,
-    ) -> Result<PresentedCertificates, String> {
+    ) -> Result<PresentedCertificates, CallError> {
         self.dialer.fetch_certificates(address, timeout).await
     }
 
-    async fn fetch_clients(&self, address: &str, timeout: Duration) -> Result<Vec<Client>, String> {
+    async fn fetch_clients(
+        &self,
+        address: &str,
+        timeout: Duration,
+    ) -> Result<Vec<Client>, CallError> {
         self.dialer.fetch_clients(address, timeout).await
     }
 
-    async fn backup_report(&self, address: &str, timeout: Duration) -> Result<Report, String> {
+    async fn backup_report(&self, address: &str, timeout: Duration) -> Result<Report, CallError> {
         let page = self
             .dialer
             .metrics_page(address, contract::backup::REPORT_PATH, timeout)
             .await?;
-        serde_json::from_str(&page).map_err(|error| error.to_string())
+        serde_json::from_str(&page).map_err(CallError::response)
     }
 
     async fn ask_follower(
         &self,
         address: &str,
         request: Option<cutover::Request>,
-    ) -> Result<cutover::Status, String> {
+    ) -> Result<cutover::Status, CallError> {
         self.dialer
             .ask_follower(address, request, CALL_TIMEOUT)
             .await
     }
 
-    async fn site_status(&self, address: &str, timeout: Duration) -> Result<SiteStatus, String> {
+    async fn site_status(&self, address: &str, timeout: Duration) -> Result<SiteStatus, CallError> {
         let addresses = [address.to_owned()];
         let response = self.try_members(&addresses, timeout, |channel| async {
             SiteClient::new(channel)
@@ -350,7 +359,7 @@ impl Etcd for Grpc {
         Ok(response.await?.into_inner())
     }
 
-    async fn change_site(&self, address: &str, change: Change) -> Result<CallOutcome, String> {
+    async fn change_site(&self, address: &str, change: Change) -> Result<CallOutcome, CallError> {
         let channel = self.dialer.root_channel(address, CHANGE_TIMEOUT).await?;
         let mut client = SiteClient::new(Traced {
             channel,
@@ -363,13 +372,13 @@ impl Etcd for Grpc {
             Ok(Err(status))
                 if !matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) =>
             {
-                Err(format!("{address}: {}", status.message()))
+                Err(refusal(&status).at(address))
             }
             _ => Ok(CallOutcome::NotYet),
         }
     }
 
-    async fn status(&self, address: &str, timeout: Duration) -> Result<StatusReport, String> {
+    async fn status(&self, address: &str, timeout: Duration) -> Result<StatusReport, CallError> {
         let addresses = [address.to_owned()];
         let response = self
             .try_members(&addresses, timeout, |channel| async {
@@ -407,7 +416,7 @@ impl Etcd for Grpc {
         })
     }
 
-    async fn members(&self, addresses: &[String]) -> Result<Vec<Member>, String> {
+    async fn members(&self, addresses: &[String]) -> Result<Vec<Member>, CallError> {
         let response = self.try_members(addresses, CALL_TIMEOUT, |channel| async {
             let request = MemberListRequest { linearizable: true };
             ClusterClient::new(channel).member_list(request).await
@@ -426,7 +435,7 @@ impl Etcd for Grpc {
         Ok(members.collect())
     }
 
-    async fn is_auth_enabled(&self, addresses: &[String]) -> Result<bool, String> {
+    async fn is_auth_enabled(&self, addresses: &[String]) -> Result<bool, CallError> {
         let response = self.try_members(addresses, CALL_TIMEOUT, |channel| async {
             AuthClient::new(channel)
                 .auth_status(AuthStatusRequest::default())
@@ -438,7 +447,7 @@ impl Etcd for Grpc {
             Err(error)
                 if [proto::errors::USER_EMPTY, PERMISSION_DENIED_ERROR]
                     .iter()
-                    .any(|text| error.contains(text)) =>
+                    .any(|text| error.is_refusal(text)) =>
             {
                 Ok(true)
             }
@@ -450,7 +459,7 @@ impl Etcd for Grpc {
         &self,
         addresses: &[String],
         peer_url: &str,
-    ) -> Result<CallOutcome, String> {
+    ) -> Result<CallOutcome, CallError> {
         let added = self
             .try_members(addresses, CHANGE_TIMEOUT, |channel| async move {
                 let request = MemberAddRequest {
@@ -465,7 +474,7 @@ impl Etcd for Grpc {
         classify_result(added, &already_done_errors)
     }
 
-    async fn promote(&self, addresses: &[String], id: u64) -> Result<CallOutcome, String> {
+    async fn promote(&self, addresses: &[String], id: u64) -> Result<CallOutcome, CallError> {
         let promoted = self
             .try_members(addresses, CHANGE_TIMEOUT, |channel| async move {
                 ClusterClient::new(channel)
@@ -484,7 +493,7 @@ impl Etcd for Grpc {
         addresses: &[String],
         id: u64,
         peer_url: &str,
-    ) -> Result<CallOutcome, String> {
+    ) -> Result<CallOutcome, CallError> {
         let updated = self.try_members(addresses, CHANGE_TIMEOUT, |channel| async move {
             let request = MemberUpdateRequest {
                 id,
@@ -495,7 +504,7 @@ impl Etcd for Grpc {
         classify_result(updated.await.map(|_| ()), &[])
     }
 
-    async fn remove(&self, addresses: &[String], id: u64) -> Result<CallOutcome, String> {
+    async fn remove(&self, addresses: &[String], id: u64) -> Result<CallOutcome, CallError> {
         let removed = self
             .try_members(addresses, CHANGE_TIMEOUT, |channel| async move {
                 ClusterClient::new(channel)
@@ -508,7 +517,7 @@ impl Etcd for Grpc {
         classify_result(removed, &already_done_errors)
     }
 
-    async fn move_leader(&self, leader: &str, to: u64) -> Result<CallOutcome, String> {
+    async fn move_leader(&self, leader: &str, to: u64) -> Result<CallOutcome, CallError> {
         let addresses = [leader.to_owned()];
         let moved = self.try_members(&addresses, CHANGE_TIMEOUT, |channel| async move {
             MaintenanceClient::new(channel)
@@ -517,12 +526,12 @@ impl Etcd for Grpc {
         });
         match moved.await {
             // After a transfer that timed out, the next pass observes which member is the leader.
-            Err(error) if error.contains(TIMED_OUT_ERROR) => Ok(CallOutcome::NotYet),
+            Err(error) if error.is_refusal(TIMED_OUT_ERROR) => Ok(CallOutcome::NotYet),
             moved => classify_result(moved.map(|_| ()), &[]),
         }
     }
 
-    async fn alarms(&self, addresses: &[String]) -> Result<Vec<Alarm>, String> {
+    async fn alarms(&self, addresses: &[String]) -> Result<Vec<Alarm>, CallError> {
         let response = self.try_members(addresses, CALL_TIMEOUT, |channel| async {
             MaintenanceClient::new(channel)
                 .alarm(AlarmRequest::default())
@@ -544,7 +553,7 @@ impl Etcd for Grpc {
         Ok(alarms.collect())
     }
 
-    async fn disarm(&self, addresses: &[String], alarm: Alarm) -> Result<CallOutcome, String> {
+    async fn disarm(&self, addresses: &[String], alarm: Alarm) -> Result<CallOutcome, CallError> {
         let kind = match alarm.kind {
             AlarmKind::NoSpace => AlarmType::Nospace,
             AlarmKind::Corrupt => AlarmType::Corrupt,
@@ -564,7 +573,7 @@ impl Etcd for Grpc {
         &self,
         addresses: &[String],
         to: Option<&str>,
-    ) -> Result<CallOutcome, String> {
+    ) -> Result<CallOutcome, CallError> {
         let result = self.try_members(addresses, CHANGE_TIMEOUT, |channel| async move {
             let action = match to {
                 Some(_) => DowngradeAction::Enable,
@@ -580,7 +589,7 @@ impl Etcd for Grpc {
         classify_result(result.await.map(|_| ()), &already_done_errors)
     }
 
-    async fn compact(&self, addresses: &[String], revision: i64) -> Result<CallOutcome, String> {
+    async fn compact(&self, addresses: &[String], revision: i64) -> Result<CallOutcome, CallError> {
         let compacted = self.try_members(addresses, CHANGE_TIMEOUT, |channel| async move {
             let request = CompactionRequest {
                 revision,
@@ -592,7 +601,7 @@ impl Etcd for Grpc {
         classify_result(compacted.await.map(|_| ()), &already_done_errors)
     }
 
-    async fn is_compacted(&self, addresses: &[String], revision: i64) -> Result<bool, String> {
+    async fn is_compacted(&self, addresses: &[String], revision: i64) -> Result<bool, CallError> {
         // etcd still serves the compaction revision itself, so try to read the one before it.
         let previous_revision = revision.saturating_sub(1);
         if previous_revision < 1 {
@@ -611,12 +620,12 @@ impl Etcd for Grpc {
         });
         match read.await {
             Ok(_) => Ok(false),
-            Err(error) if error.contains(COMPACTED_ERROR) => Ok(true),
+            Err(error) if error.is_refusal(COMPACTED_ERROR) => Ok(true),
             Err(error) => Err(error),
         }
     }
 
-    async fn defragment(&self, address: &str) -> Result<CallOutcome, String> {
+    async fn defragment(&self, address: &str) -> Result<CallOutcome, CallError> {
         let client = self.clone();
         let addresses = [address.to_owned()];
         let call = || async move {
@@ -636,7 +645,7 @@ impl Etcd for Grpc {
         &self,
         addresses: &[String],
         alarms: &[Alarm],
-    ) -> Result<Option<Hashes>, String> {
+    ) -> Result<Option<Hashes>, CallError> {
         let client = self.clone();
         let members = addresses.to_vec();
         // One call for all members, because hashes can be compared only when all are available together.
@@ -648,6 +657,10 @@ impl Etcd for Grpc {
         let call_name = format!("{addresses:?} {alarms:?}");
         self.hash_calls.start_or_join(&call_name, call).await
     }
+}
+
+pub(crate) fn refusal(status: &tonic::Status) -> CallError {
+    CallError::Refused(status.message().to_owned())
 }
 
 /// etcd's error for a compacted revision.
@@ -673,15 +686,19 @@ const RETRYABLE_ERRORS: [&str; 6] = [
 /// Maps retryable errors to `NotYet`. One of `already_done_errors` means that an earlier attempt succeeded, and maps to
 /// `Done`. etcd distinguishes its errors only by their text.
 fn classify_result(
-    result: Result<(), String>,
+    result: Result<(), CallError>,
     already_done_errors: &[&str],
-) -> Result<CallOutcome, String> {
+) -> Result<CallOutcome, CallError> {
     match result {
         Ok(()) => Ok(CallOutcome::Done),
-        Err(error) if RETRYABLE_ERRORS.iter().any(|text| error.contains(text)) => {
+        Err(error) if RETRYABLE_ERRORS.iter().any(|text| error.is_refusal(text)) => {
             Ok(CallOutcome::NotYet)
         }
-        Err(error) if already_done_errors.iter().any(|text| error.contains(text)) => {
+        Err(error)
+            if already_done_errors
+                .iter()
+                .any(|text| error.is_refusal(text)) =>
+        {
             Ok(CallOutcome::Done)
         }
         Err(error) => Err(error),
@@ -694,7 +711,12 @@ mod tests {
 
     #[test]
     fn expected_errors_map_to_outcomes() {
-        let classify = |text: &str| classify_result(Err(text.into()), &["Peer URLs already exist"]);
+        let classify = |text: &str| {
+            classify_result(
+                Err(CallError::Refused(text.into())),
+                &["Peer URLs already exist"],
+            )
+        };
         assert_eq!(
             classify("etcdserver: Peer URLs already exists"),
             Ok(CallOutcome::Done)
@@ -706,5 +728,7 @@ mod tests {
             Ok(CallOutcome::NotYet)
         );
         assert!(classify("etcdserver: permission denied").is_err());
+        let broken = Err(CallError::connection("unhealthy cluster"));
+        assert!(classify_result(broken, &[]).is_err());
     }
 }

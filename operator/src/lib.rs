@@ -75,7 +75,7 @@ pub enum Error {
         /// The attempted action.
         action: String,
         /// The member's error, or why it could not be reached.
-        response: String,
+        response: planner::etcd::CallError,
     },
     /// No valid object can be built from the spec.
     #[error(transparent)]

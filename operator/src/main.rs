@@ -281,7 +281,7 @@ fn run_probe(args: ProbeArgs) -> anyhow::Result<()> {
         args.timeout,
     ));
     runtime.shutdown_background();
-    println!("{}", result.map_err(anyhow::Error::msg)?);
+    println!("{}", result?);
     Ok(())
 }
 

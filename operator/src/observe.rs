@@ -31,6 +31,7 @@ use mtls::connect::ConnectionSettings;
 use planner::{
     Settings,
     desired::{Desired, TemplateId},
+    etcd::CallError,
     facts::{
         Facts,
         held::{PodKind, held_spec},
@@ -297,8 +298,8 @@ async fn read_storage_classes(client: &Client, observed: &mut Observed) -> Resul
 
 /// Adds a timeout, so that an unresponsive member does not block the reconciliation of its cluster.
 pub(crate) async fn with_timeout<T>(
-    request: impl Future<Output = Result<T, String>>,
-) -> Result<T, String> {
+    request: impl Future<Output = Result<T, CallError>>,
+) -> Result<T, CallError> {
     let response = tokio::time::timeout(READ_TIMEOUT, request).await;
-    response.unwrap_or_else(|_| Err("no answer in time".to_owned()))
+    response.unwrap_or(Err(CallError::Timeout))
 }

@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::anyhow;
 use http::Uri;
 use mtls::connect::connect_tls;
 use planner::names::PROBE_KEYS;
@@ -39,8 +40,8 @@ struct Destination {
 }
 
 impl Destination {
-    fn parse(endpoint: &str, certificates: Option<&Certificates>) -> Result<Self, String> {
-        let refuse = |problem: &str| Err(format!("--endpoint {endpoint}: {problem}"));
+    fn parse(endpoint: &str, certificates: Option<&Certificates>) -> anyhow::Result<Self> {
+        let refuse = |problem: &str| Err(anyhow!("--endpoint {endpoint}: {problem}"));
         let uri: Result<Uri, _> = endpoint.parse();
         let is_url = |uri: &Uri| matches!(uri.scheme_str(), Some("http" | "https"));
         let Some(uri) = uri.ok().filter(is_url) else {
@@ -61,35 +62,34 @@ impl Destination {
             Some(_) => endpoint.replacen("https", "http", 1),
             None => endpoint.to_owned(),
         };
-        let endpoint = Endpoint::from_shared(http_url).map_err(|error| error.to_string())?;
+        let endpoint = Endpoint::from_shared(http_url)?;
         Ok(Self {
             endpoint: endpoint.connect_timeout(CALL_TIMEOUT).timeout(CALL_TIMEOUT),
             tls: tls_settings,
         })
     }
 
-    async fn connect(&self) -> Result<Channel, String> {
+    async fn connect(&self) -> anyhow::Result<Channel> {
         let Some((uri, certificates)) = &self.tls else {
             let connected = self.endpoint.connect().await;
-            return connected.map_err(|error| format!("cannot connect: {error}"));
+            return connected.map_err(|error| anyhow!("cannot connect: {error}"));
         };
         // The files are read at each attempt, because they may appear while the probe waits.
         let read = |path: &Path| {
             let text = fs::read_to_string(path);
-            text.map_err(|error| format!("cannot read {}: {error}", path.display()))
+            text.map_err(|error| anyhow!("cannot read {}: {error}", path.display()))
         };
         let config = tls::client_config(
             &read(&certificates.trusted)?,
             &read(&certificates.certificate)?,
             &read(&certificates.key)?,
-        )
-        .map_err(|error| error.to_string())?;
+        )?;
         let host = uri.host().unwrap_or_default();
         // An IPv6 address has brackets in a URL, but not in a TLS server name.
         let host = host.trim_matches(['[', ']']).to_owned();
-        let server_name = ServerName::try_from(host.clone()).map_err(|error| error.to_string())?;
+        let server_name = ServerName::try_from(host.clone())?;
         let port = uri.port_u16().unwrap_or(CLIENT_PORT);
-        connect_tls(self.endpoint.clone(), (host, port), server_name, config).await
+        Ok(connect_tls(self.endpoint.clone(), (host, port), server_name, config).await?)
     }
 }
 
@@ -101,33 +101,33 @@ pub async fn probe(
     endpoint: &str,
     certificates: Option<&Certificates>,
     timeout: Duration,
-) -> Result<String, String> {
+) -> anyhow::Result<String> {
     let destination = Destination::parse(endpoint, certificates)?;
     let mut last_error = "nothing was tried".to_owned();
     let attempts = async {
         loop {
             match probe_once(&destination).await {
                 Ok(summary) => return summary,
-                Err(error) => last_error = error,
+                Err(error) => last_error = error.to_string(),
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     };
     match tokio::time::timeout(timeout, attempts).await {
         Ok(summary) => Ok(format!("{endpoint}: {summary}")),
-        Err(_) => Err(format!(
+        Err(_) => Err(anyhow!(
             "{endpoint}: no success within {timeout:?}; the last try: {last_error}"
         )),
     }
 }
 
-async fn probe_once(destination: &Destination) -> Result<String, String> {
+async fn probe_once(destination: &Destination) -> anyhow::Result<String> {
     let mut kv: KvClient<Channel> = KvClient::new(destination.connect().await?);
     // A random key, so that concurrent probes do not interfere.
     let key = format!("{PROBE_KEYS}/{:016x}", rand::random::<u64>()).into_bytes();
     let value = rand::random::<u64>().to_string().into_bytes();
     let describe_failure =
-        |call: &'static str| move |status: tonic::Status| format!("{call}: {}", status.message());
+        |call: &'static str| move |status: tonic::Status| anyhow!("{call}: {}", status.message());
 
     let put = PutRequest {
         key: key.clone().into(),
@@ -158,7 +158,9 @@ async fn probe_once(destination: &Destination) -> Result<String, String> {
         Some(found) if found.value[..] == value[..] && deleted.deleted == 1 => {
             Ok("put a key, read it back and deleted it".to_owned())
         }
-        Some(_) => Err("the key read back has another value or was not deleted".to_owned()),
-        None => Err("the key is missing after the put".to_owned()),
+        Some(_) => Err(anyhow!(
+            "the key read back has another value or was not deleted"
+        )),
+        None => Err(anyhow!("the key is missing after the put")),
     }
 }

@@ -1,6 +1,7 @@
 //! Calls to etcd that outlast a reconciliation. A call runs in the background. A request is one attempt to get its
 //! result: the first request starts the call, and later ones wait for the same call.
 
+use planner::etcd::CallError;
 use std::{collections::HashMap, future::Future, sync::Arc, time::Duration};
 
 use futures::{
@@ -17,7 +18,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 const STALE_AFTER: Duration = Duration::from_secs(60);
 
 struct Call<T> {
-    result: Shared<BoxFuture<'static, Result<T, String>>>,
+    result: Shared<BoxFuture<'static, Result<T, CallError>>>,
     /// The time of the last request.
     last_requested_at: Instant,
 }
@@ -36,9 +37,9 @@ impl<T: Clone + Send + Sync + 'static> SlowCalls<T> {
         &self,
         name: &str,
         make_call: impl FnOnce() -> F,
-    ) -> Result<Option<T>, String>
+    ) -> Result<Option<T>, CallError>
     where
-        F: Future<Output = Result<T, String>> + Send + 'static,
+        F: Future<Output = Result<T, CallError>> + Send + 'static,
     {
         let running = {
             let mut calls = self.0.lock();
@@ -47,7 +48,7 @@ impl<T: Clone + Send + Sync + 'static> SlowCalls<T> {
             let start_call = || {
                 let task = tokio::spawn(make_call()).map(|joined| match joined {
                     Ok(result) => result,
-                    Err(error) => Err(error.to_string()),
+                    Err(error) => Err(CallError::connection(error)),
                 });
                 Call {
                     result: task.boxed().shared(),
@@ -79,7 +80,7 @@ mod tests {
     async fn a_repeated_request_joins_the_running_call() {
         let slow_calls = SlowCalls::default();
         let started_calls = Arc::new(AtomicU32::new(0));
-        let request = |seconds: u64, result: Result<u32, String>| {
+        let request = |seconds: u64, result: Result<u32, CallError>| {
             let started_calls = started_calls.clone();
             slow_calls.start_or_join("db-0", move || async move {
                 started_calls.fetch_add(1, Ordering::Relaxed);
@@ -97,7 +98,10 @@ mod tests {
         assert_eq!(request(12, Ok(4)).await, Ok(Some(1)));
         assert_eq!(started_calls.load(Ordering::Relaxed), 1);
         // A finished call is forgotten, so the next request starts a new one.
-        assert_eq!(request(1, Err("no".into())).await, Err("no".into()));
+        assert_eq!(
+            request(1, Err(CallError::Timeout)).await,
+            Err(CallError::Timeout)
+        );
         assert_eq!(started_calls.load(Ordering::Relaxed), 2);
         assert!(slow_calls.0.lock().is_empty());
     }

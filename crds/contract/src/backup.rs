@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 pub const NO_ARCHIVE: &str = "Error: there is no archive in ";
 /// The environment variable with the [`Writer`], as JSON. It is no flag, because older servers would refuse that.
 pub const WRITER_VARIABLE: &str = "CAIRN_ARCHIVE_WRITER";
+/// With this environment variable, a command exits with the code of its [`TaskFailure`]. Users' scripts expect 1.
+pub const FAILURE_CODES_VARIABLE: &str = "CAIRN_FAILURE_CODES";
 /// The annotation of an EtcdCluster that sets [`Writer::takes_over`].
 pub const TAKE_ARCHIVE: &str = "cairn.dev/take-archive";
 
@@ -30,27 +32,31 @@ pub struct Writer {
     pub takes_over: Option<String>,
 }
 
-/// The failures of a task that the operator treats in a way of their own. Released servers tell them only in words.
+/// The failures of a task that the operator treats in a way of their own. Each number is an exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TaskFailure {
     /// See [`NO_ARCHIVE`].
-    NoArchive,
-    /// The server is too old for the command.
-    UnknownCommand,
+    NoArchive = 80,
     /// The plan of an undo was reverted, and cannot be resumed.
-    PlanReverted,
+    PlanReverted = 81,
+    /// The server is too old for the command, and so for this code too.
+    UnknownCommand = 82,
 }
 
 impl TaskFailure {
-    /// Recognizes the failure in a task's error.
-    pub fn of(error: &str) -> Option<Self> {
+    /// Recognizes the failure by a task's exit code. Servers before 0.2.9 exit with 1, and tell it in words.
+    pub fn of(exit_code: i32, error: &str) -> Option<Self> {
         [
             (NO_ARCHIVE, Self::NoArchive),
-            ("not a valid flag or command", Self::UnknownCommand),
             ("and then reverted", Self::PlanReverted),
+            ("not a valid flag or command", Self::UnknownCommand),
         ]
         .into_iter()
-        .find_map(|(words, failure)| error.contains(words).then_some(failure))
+        .find(|(words, failure)| {
+            exit_code == *failure as i32
+                || (exit_code < Self::NoArchive as i32 && error.contains(words))
+        })
+        .map(|(_, failure)| failure)
     }
 }
 

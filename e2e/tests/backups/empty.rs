@@ -2,14 +2,26 @@
 
 use std::os::unix::fs::symlink;
 
-use contract::backup::NO_ARCHIVE;
+use contract::backup::{FAILURE_CODES_VARIABLE, NO_ARCHIVE, TaskFailure};
 
 use super::*;
 
 fn is_reported_empty(store: &Store) -> bool {
     let output = store.run(&["list"]);
     let errors = String::from_utf8_lossy(&output.stderr);
-    output.status.code() == Some(1) && errors.contains(NO_ARCHIVE)
+    let is_empty = output.status.code() == Some(1) && errors.contains(NO_ARCHIVE);
+
+    // Operators before 0.2.9 read the words, and later ones the code.
+    let output = store
+        .command(&["list"])
+        .env(FAILURE_CODES_VARIABLE, "true")
+        .output()
+        .unwrap();
+    assert_eq!(
+        output.status.code() == Some(TaskFailure::NoArchive as i32),
+        is_empty
+    );
+    is_empty
 }
 
 #[test]

@@ -20,6 +20,7 @@ use hyper_util::rt::TokioIo;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use planner::{
+    etcd::CallError,
     names::{CLIENT_PORT, METRICS_PORT, PEER_PORT, Side},
     observed::{Observed, access::Password},
     pki::{Certificate, Issuer, Pair, Pki, Port, PresentedCertificates},
@@ -334,14 +335,16 @@ impl Dialer {
         tls_settings: &TlsSettings,
         side: Side,
         credential: Credential,
-    ) -> Result<Arc<ClientConfig>, String> {
+    ) -> Result<Arc<ClientConfig>, CallError> {
         let material = tls_settings.material(side);
         if let Some(Pair { certificates, key }) = material.external_pair(credential) {
             let config = tls::client_config(&material.ca_bundle, certificates, &key.0);
-            return config.map_err(|error| error.to_string());
+            return config.map_err(CallError::connection);
         }
         let Some(issuer) = material.issuer(credential) else {
-            return Err("no CA is available to sign the operator's client certificate".to_owned());
+            return Err(CallError::connection(
+                "no CA is available to sign the operator's client certificate",
+            ));
         };
 
         let now = Timestamp::now();
@@ -366,9 +369,9 @@ impl Dialer {
             now,
             OPERATOR_CERTIFICATE_LIFETIME,
         )
-        .map_err(|error| error.to_string())?;
+        .map_err(CallError::connection)?;
         let config = tls::client_config(&material.ca_bundle, &issued.certificate, &issued.key)
-            .map_err(|error| error.to_string())?;
+            .map_err(CallError::connection)?;
         let renew_at = now
             .checked_add(OPERATOR_CERTIFICATE_LIFETIME / 2)
             .unwrap_or(now);
@@ -388,7 +391,7 @@ impl Dialer {
         &self,
         address: &str,
         timeout: Duration,
-    ) -> Result<RootChannel, String> {
+    ) -> Result<RootChannel, CallError> {
         let login = self.settings.login.as_ref().map(|settings| {
             // This member comes first, because it is known to answer.
             let others = settings
@@ -411,7 +414,7 @@ impl Dialer {
         Ok(RootChannel { channel, login })
     }
 
-    fn endpoint(&self, address: &str, timeout: Duration) -> Result<Endpoint, String> {
+    fn endpoint(&self, address: &str, timeout: Duration) -> Result<Endpoint, CallError> {
         // An IPv6 address needs brackets in a URL.
         let host = if address.contains(':') {
             format!("[{address}]")
@@ -419,7 +422,7 @@ impl Dialer {
             address.to_owned()
         };
         let endpoint = Endpoint::from_shared(format!("http://{host}:{}", self.ports.client));
-        let endpoint = endpoint.map_err(|error| error.to_string())?;
+        let endpoint = endpoint.map_err(CallError::connection)?;
         Ok(endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(timeout))
     }
 
@@ -427,8 +430,8 @@ impl Dialer {
     ///
     /// # Errors
     /// The connection failed. The message is one line and includes the address.
-    pub async fn channel(&self, address: &str, timeout: Duration) -> Result<Channel, String> {
-        let prefix_with_address = |error: String| format!("{address}: {error}");
+    pub async fn channel(&self, address: &str, timeout: Duration) -> Result<Channel, CallError> {
+        let prefix_with_address = |error: CallError| error.at(address);
         let port = self.ports.client;
         let endpoint = self
             .endpoint(address, timeout)
@@ -438,8 +441,9 @@ impl Dialer {
         let tls_settings = self.settings.tls_settings.as_ref();
         let Some(tls_settings) = tls_settings.filter(|_| self.settings.is_secure()) else {
             let connected = endpoint.connect().await;
-            return connected
-                .map_err(|error| prefix_with_address(format!("cannot connect: {error}")));
+            return connected.map_err(|error| {
+                prefix_with_address(CallError::Connection(format!("cannot connect: {error}")))
+            });
         };
         let server_name = tls_settings.host(address).map_err(prefix_with_address)?;
         let config = self
@@ -456,7 +460,7 @@ impl Dialer {
         address: &str,
         path: &str,
         timeout: Duration,
-    ) -> Result<String, String> {
+    ) -> Result<String, CallError> {
         with_timeout(timeout, async {
             fetch_page(connect(address, self.ports.metrics).await?, address, path).await
         })
@@ -472,7 +476,7 @@ impl Dialer {
         address: &str,
         request: Option<cutover::Request>,
         timeout: Duration,
-    ) -> Result<cutover::Status, String> {
+    ) -> Result<cutover::Status, CallError> {
         let body = request.map(|request| serde_json::json!(request).to_string());
         let page = with_timeout(timeout, async {
             let stream = connect(address, self.ports.peer).await?;
@@ -489,14 +493,14 @@ impl Dialer {
                 .connect(tls_settings.host(address)?, stream)
                 .await;
             send_request(
-                stream.map_err(|error| error.to_string())?,
+                stream.map_err(CallError::connection)?,
                 address,
                 cutover::PATH,
                 body,
             )
             .await
         });
-        serde_json::from_str(&page.await?).map_err(|error| error.to_string())
+        serde_json::from_str(&page.await?).map_err(CallError::response)
     }
 
     /// Fetches the hashes of a member's CA bundles from its metrics. Fetches the hashes of its certificates by
@@ -509,9 +513,9 @@ impl Dialer {
         &self,
         address: &str,
         timeout: Duration,
-    ) -> Result<PresentedCertificates, String> {
+    ) -> Result<PresentedCertificates, CallError> {
         let Some(tls_settings) = &self.settings.tls_settings else {
-            return Err("the member does not use TLS".to_owned());
+            return Err(CallError::connection("the member does not use TLS"));
         };
         let page = self.metrics_page(address, "/metrics", timeout).await?;
         let mut presented = PresentedCertificates {
@@ -519,7 +523,9 @@ impl Dialer {
             peer: parse_bundle_hash(&page, Side::Peer),
         };
         if presented == PresentedCertificates::default() {
-            return Err("the member does not report its CA bundles yet".to_owned());
+            return Err(CallError::response(
+                "the member does not report its CA bundles yet",
+            ));
         }
 
         let fetch_hash = async |side: Side, port: u16| {
@@ -543,23 +549,23 @@ impl Dialer {
         &self,
         address: &str,
         timeout: Duration,
-    ) -> Result<Vec<Client>, String> {
+    ) -> Result<Vec<Client>, CallError> {
         let Some(tls_settings) = &self.settings.tls_settings else {
-            return Err("the member does not use TLS".to_owned());
+            return Err(CallError::connection("the member does not use TLS"));
         };
         let name = tls_settings.host(address)?;
         let config = self.config(tls_settings, Side::Client, Credential::Current)?;
         with_timeout(timeout, async {
             let stream = connect(address, self.ports.client).await?;
-            let local_address = stream.local_addr().map_err(|error| error.to_string())?;
+            let local_address = stream.local_addr().map_err(CallError::connection)?;
             let host = name.to_str().into_owned();
             let stream = TlsConnector::from(config)
                 .connect(name, stream)
                 .await
-                .map_err(|error| error.to_string())?;
+                .map_err(CallError::connection)?;
             let page = fetch_page(stream, &host, CLIENTS_PATH).await?;
             let mut clients: Vec<Client> =
-                serde_json::from_str(&page).map_err(|error| error.to_string())?;
+                serde_json::from_str(&page).map_err(CallError::response)?;
             let operator_user = self.settings.user();
             let operator_address = local_address.ip().to_string();
             clients.retain(|client| {
@@ -577,20 +583,20 @@ impl Dialer {
         address: &str,
         side: Side,
         port: u16,
-    ) -> Result<String, String> {
+    ) -> Result<String, CallError> {
         let name = tls_settings.host(address)?;
         let config = self.config(tls_settings, side, Credential::Newest)?;
         let stream = connect(address, port).await?;
         let host = name.to_str().into_owned();
         let stream = tls::with_go_errors(TlsConnector::from(config).connect(name, stream))
             .await
-            .map_err(|error| error.to_string())?;
+            .map_err(CallError::connection)?;
         let (_, session) = stream.get_ref();
         let presented = session
             .peer_certificates()
             .and_then(<[_]>::first)
             .and_then(Certificate::from_der)
-            .ok_or("the member presents no certificate")?;
+            .ok_or_else(|| CallError::connection("the member presents no certificate"))?;
         // Only a response proves that the member accepted the operator's certificate. Its content does not matter.
         fetch_page(stream, &host, "/version").await?;
         Ok(presented.sha256())
@@ -599,32 +605,32 @@ impl Dialer {
 
 impl TlsSettings {
     /// The DNS name that the certificate of the member with this pod IP must be valid for.
-    fn host(&self, address: &str) -> Result<ServerName<'static>, String> {
+    fn host(&self, address: &str) -> Result<ServerName<'static>, CallError> {
         let host = self
             .hosts
             .get(address)
             .cloned()
-            .ok_or("no member has this address any more")?;
-        ServerName::try_from(host).map_err(|error| error.to_string())
+            .ok_or_else(|| CallError::connection("no member has this address any more"))?;
+        ServerName::try_from(host).map_err(CallError::connection)
     }
 }
 
 async fn with_timeout<T>(
     timeout: Duration,
-    call: impl Future<Output = Result<T, String>>,
-) -> Result<T, String> {
+    call: impl Future<Output = Result<T, CallError>>,
+) -> Result<T, CallError> {
     let response = tokio::time::timeout(timeout, call).await;
-    response.unwrap_or_else(|_| Err("no answer in time".to_owned()))
+    response.unwrap_or(Err(CallError::Timeout))
 }
 
-async fn connect(address: &str, port: u16) -> Result<TcpStream, String> {
-    let address: IpAddr = address.parse().map_err(|error| format!("{error}"))?;
+async fn connect(address: &str, port: u16) -> Result<TcpStream, CallError> {
+    let address: IpAddr = address.parse().map_err(CallError::connection)?;
     let connected = TcpStream::connect((address, port)).await;
-    connected.map_err(|error| error.to_string())
+    connected.map_err(CallError::connection)
 }
 
 /// Reads a page over a single-use connection.
-async fn fetch_page<S>(stream: S, host: &str, path: &str) -> Result<String, String>
+async fn fetch_page<S>(stream: S, host: &str, path: &str) -> Result<String, CallError>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -637,14 +643,13 @@ async fn send_request<S>(
     host: &str,
     path: &str,
     json: Option<String>,
-) -> Result<String, String>
+) -> Result<String, CallError>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let describe_error = |error: hyper::Error| error.to_string();
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
         .await
-        .map_err(describe_error)?;
+        .map_err(CallError::connection)?;
     let mut request = Request::get(path).header(HOST, host);
     if json.is_some() {
         request = request
@@ -653,20 +658,23 @@ where
     }
     let request = request
         .body(Full::new(Bytes::from(json.unwrap_or_default())))
-        .map_err(|error| error.to_string())?;
+        .map_err(CallError::connection)?;
 
     let response = async {
-        let response = sender.send_request(request).await.map_err(describe_error)?;
+        let response = sender
+            .send_request(request)
+            .await
+            .map_err(CallError::connection)?;
         let status = response.status();
         let body = Limited::new(response.into_body(), MAX_PAGE_BYTES)
             .collect()
             .await
-            .map_err(|error| error.to_string())?
+            .map_err(CallError::connection)?
             .to_bytes();
         if status.is_success() {
             Ok(String::from_utf8_lossy(&body).into_owned())
         } else {
-            Err(format!("{path} answers {status}"))
+            Err(CallError::Refused(format!("{path} answers {status}")))
         }
     };
 
@@ -678,7 +686,7 @@ where
     };
     tokio::select! {
         response = response => response,
-        () = connection => Err("it closed the connection".to_owned()),
+        () = connection => Err(CallError::connection("it closed the connection")),
     }
 }
 
@@ -708,11 +716,11 @@ pub async fn connect_tls(
     address: (String, u16),
     name: ServerName<'static>,
     config: Arc<ClientConfig>,
-) -> Result<Channel, String> {
+) -> Result<Channel, CallError> {
     let (_, port) = address;
     let origin: Uri = format!("https://{}:{port}", name.to_str())
         .parse()
-        .map_err(|error| format!("{error}"))?;
+        .map_err(CallError::connection)?;
     let connect = move |_: Uri| {
         let address = address.clone();
         let name = name.clone();
@@ -723,7 +731,8 @@ pub async fn connect_tls(
         .origin(origin)
         .connect_with_connector(service_fn(connect))
         .await;
-    connected.map_err(|error| format!("cannot connect: {}", root_cause(&error)))
+    connected
+        .map_err(|error| CallError::Connection(format!("cannot connect: {}", root_cause(&error))))
 }
 
 /// Opens a TCP connection and completes a TLS handshake for HTTP/2, within [`CONNECT_TIMEOUT`].

@@ -11,6 +11,7 @@ use futures::{FutureExt, future::BoxFuture};
 use http::{HeaderValue, Request, Response};
 use http_body_util::{BodyExt, Full};
 use parking_lot::Mutex;
+use planner::etcd::CallError;
 use planner::observed::access::Password;
 use proto::{
     errors::{USER_EMPTY, needs_login},
@@ -49,12 +50,12 @@ pub struct Login {
 }
 
 impl Login {
-    async fn renew_token(&self) -> Result<HeaderValue, String> {
+    async fn renew_token(&self) -> Result<HeaderValue, CallError> {
         let request = AuthenticateRequest {
             name: ROOT.to_owned(),
             password: self.password.0.clone(),
         };
-        let mut last_error = "no member is reachable".to_owned();
+        let mut last_error = CallError::connection("no member is reachable");
         for member in &self.members {
             match AuthClient::new(member.clone())
                 .authenticate(request.clone())
@@ -62,7 +63,7 @@ impl Login {
             {
                 Ok(response) => {
                     let token = HeaderValue::try_from(response.into_inner().token);
-                    let mut token = token.map_err(|error| error.to_string())?;
+                    let mut token = token.map_err(CallError::response)?;
                     token.set_sensitive(true);
                     let mut tokens = self.tokens.lock();
                     if tokens.len() >= MAX_TOKENS {
@@ -71,7 +72,7 @@ impl Login {
                     tokens.insert(self.cluster_uid.clone(), token.clone());
                     return Ok(token);
                 }
-                Err(error) => error.message().clone_into(&mut last_error),
+                Err(error) => last_error = CallError::Refused(error.message().to_owned()),
             }
         }
         Err(last_error)

@@ -7,6 +7,53 @@ use crate::versions;
 /// Metadata key in Cairn's status response: the last log entry (`server/frontend/api/src/maintenance.rs`).
 pub const LAST_ENTRY: &str = "cairn-last-entry";
 
+/// Why a call to a member or to the archiver has failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CallError {
+    /// The call could not be made, or its connection broke.
+    #[error("{0}")]
+    Connection(String),
+    /// The call has timed out.
+    #[error("no answer in time")]
+    Timeout,
+    /// The error in a response.
+    #[error("{0}")]
+    Refused(String),
+    /// The response makes no sense.
+    #[error("{0}")]
+    Response(String),
+    /// The error of the member with this address.
+    #[error("{0}: {1}")]
+    At(String, Box<Self>),
+}
+
+impl CallError {
+    /// Wraps the error of a socket, or of TLS.
+    pub fn connection(error: impl ToString) -> Self {
+        Self::Connection(error.to_string())
+    }
+
+    /// Wraps the error of a parser.
+    pub fn response(error: impl ToString) -> Self {
+        Self::Response(error.to_string())
+    }
+
+    /// Names the member.
+    #[must_use]
+    pub fn at(self, address: &str) -> Self {
+        Self::At(address.to_owned(), Box::new(self))
+    }
+
+    /// Whether the member has answered with these words. etcd's protocol tells its errors apart by nothing else.
+    pub fn is_refusal(&self, words: &str) -> bool {
+        match self {
+            Self::Refused(message) => message.contains(words),
+            Self::At(_, error) => error.is_refusal(words),
+            Self::Connection(_) | Self::Timeout | Self::Response(_) => false,
+        }
+    }
+}
+
 /// A member's response to a status request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StatusReport {

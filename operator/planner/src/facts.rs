@@ -221,7 +221,7 @@ impl<'a> Facts<'a> {
         let response = member.and_then(|member| member.response.as_ref());
         response.is_some_and(|response| {
             let error = response.as_ref().err();
-            error.is_some_and(|error| error.contains(proto::errors::USER_EMPTY))
+            error.is_some_and(|error| error.is_refusal(proto::errors::USER_EMPTY))
         })
     }
 

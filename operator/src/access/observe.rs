@@ -19,6 +19,7 @@ use planner::{
         },
     },
     desired::access::ACCESS_VOLUME,
+    etcd::CallError,
     message::{ConditionReason, Reason},
     metadata::{ObjectVersion, is_labelled},
     names::{ACCESS_FILES, CLUSTER},
@@ -251,10 +252,12 @@ async fn read_auth_store<S: Session>(
     access_state: &mut ObservedAccess,
     cluster: &Cluster,
     memory: &mut Memory,
-) -> Result<Store, String> {
+) -> Result<Store, CallError> {
     let version = with_timeout(session.version()).await?;
     if version.hex_cluster_id() != cluster_id {
-        return Err("the member belongs to another etcd cluster".to_owned());
+        return Err(CallError::response(
+            "the member belongs to another etcd cluster",
+        ));
     }
     // Drop the cached users and roles if etcd's auth store has changed since they were read.
     let store = &mut memory.store;
@@ -377,7 +380,7 @@ pub(super) async fn connect_and_read_auth_store<C: Connect>(
             let session = with_timeout(connector.connect(&settings, &address)).await?;
             let store =
                 read_auth_store(&session, cluster_id, access_state, cluster, memory).await?;
-            Ok::<_, String>((store, session))
+            Ok::<_, CallError>((store, session))
         };
         match attempt.await {
             Ok(store_and_session) => return Ok(store_and_session),

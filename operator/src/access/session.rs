@@ -4,6 +4,7 @@ use std::{future::Future, time::Duration};
 
 use crds::users::Access;
 use mtls::connect::ConnectionSettings;
+use planner::etcd::CallError;
 use planner::observed::access::{AllNames, Change, Grants, Keys, Password, PasswordCheck, Version};
 use proto::{
     authpb::{Permission, UserAddOptions, permission::Type},
@@ -18,7 +19,7 @@ use proto::{
 };
 use tonic::{Response, Status};
 
-use crate::etcd::{Grpc, Traced};
+use crate::etcd::{Grpc, Traced, refusal};
 
 /// Timeout of a call. It is long because each call goes through etcd's raft log, and some also hash a password.
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
@@ -32,27 +33,30 @@ pub trait Connect: Send + Sync + 'static {
         &self,
         settings: &ConnectionSettings,
         address: &str,
-    ) -> impl Future<Output = Result<Self::Session, String>> + Send;
+    ) -> impl Future<Output = Result<Self::Session, CallError>> + Send;
 }
 
 /// A connection to one member. All reads are linearizable.
 pub trait Session: Send + Sync {
     /// Reads the version of the auth store: the cluster ID, the auth revision, and whether authentication is enabled.
-    fn version(&self) -> impl Future<Output = Result<Version, String>> + Send;
+    fn version(&self) -> impl Future<Output = Result<Version, CallError>> + Send;
     /// Lists all users and roles.
-    fn names(&self) -> impl Future<Output = Result<AllNames, String>> + Send;
+    fn names(&self) -> impl Future<Output = Result<AllNames, CallError>> + Send;
     /// Reads the roles of a user; `None` if it does not exist.
-    fn user(&self, name: &str) -> impl Future<Output = Result<Option<Vec<String>>, String>> + Send;
+    fn user(
+        &self,
+        name: &str,
+    ) -> impl Future<Output = Result<Option<Vec<String>>, CallError>> + Send;
     /// Reads the permissions of a role; `None` if it does not exist.
-    fn role(&self, name: &str) -> impl Future<Output = Result<Option<Grants>, String>> + Send;
+    fn role(&self, name: &str) -> impl Future<Output = Result<Option<Grants>, CallError>> + Send;
     /// Tests a password by logging in as an existing user. Authentication must be enabled.
     fn check_password(
         &self,
         user: &str,
         password: &Password,
-    ) -> impl Future<Output = Result<PasswordCheck, String>> + Send;
+    ) -> impl Future<Output = Result<PasswordCheck, CallError>> + Send;
     /// Applies one change to the users, the roles, or whether authentication is enabled.
-    fn change(&self, change: &Change) -> impl Future<Output = Result<(), String>> + Send;
+    fn change(&self, change: &Change) -> impl Future<Output = Result<(), CallError>> + Send;
 }
 
 /// The gRPC implementation of [`Session`].
@@ -65,7 +69,7 @@ impl Connect for Grpc {
         &self,
         settings: &ConnectionSettings,
         address: &str,
-    ) -> Result<GrpcSession, String> {
+    ) -> Result<GrpcSession, CallError> {
         let channel = self.open(settings, address, CALL_TIMEOUT).await?;
         Ok(GrpcSession(channel))
     }
@@ -78,25 +82,25 @@ impl GrpcSession {
 }
 
 /// The response, or the message of the error.
-fn body_or_message<T>(result: Result<Response<T>, Status>) -> Result<T, String> {
+fn body_or_message<T>(result: Result<Response<T>, Status>) -> Result<T, CallError> {
     let result = result.map(Response::into_inner);
-    result.map_err(|status| status.message().to_owned())
+    result.map_err(|status| refusal(&status))
 }
 
 /// Maps "user name not found" and "role name not found" to `None`. etcd distinguishes errors only by their text.
-fn none_if_not_found<T>(result: Result<Response<T>, Status>) -> Result<Option<T>, String> {
+fn none_if_not_found<T>(result: Result<Response<T>, Status>) -> Result<Option<T>, CallError> {
     match body_or_message(result) {
-        Err(error) if error.contains("name not found") => Ok(None),
+        Err(error) if error.is_refusal("name not found") => Ok(None),
         result => result.map(Some),
     }
 }
 
-fn discard_response<T>(result: Result<Response<T>, Status>) -> Result<(), String> {
+fn discard_response<T>(result: Result<Response<T>, Status>) -> Result<(), CallError> {
     body_or_message(result).map(drop)
 }
 
 impl Session for GrpcSession {
-    async fn version(&self) -> Result<Version, String> {
+    async fn version(&self) -> Result<Version, CallError> {
         let status = body_or_message(self.client().auth_status(AuthStatusRequest {}).await)?;
         Ok(Version {
             cluster_id: status.header.unwrap_or_default().cluster_id,
@@ -105,7 +109,7 @@ impl Session for GrpcSession {
         })
     }
 
-    async fn names(&self) -> Result<AllNames, String> {
+    async fn names(&self) -> Result<AllNames, CallError> {
         let users = body_or_message(self.client().user_list(AuthUserListRequest {}).await)?;
         let roles = body_or_message(self.client().role_list(AuthRoleListRequest {}).await)?;
         Ok(AllNames {
@@ -114,13 +118,13 @@ impl Session for GrpcSession {
         })
     }
 
-    async fn user(&self, name: &str) -> Result<Option<Vec<String>>, String> {
+    async fn user(&self, name: &str) -> Result<Option<Vec<String>>, CallError> {
         let name = name.to_owned();
         let user = none_if_not_found(self.client().user_get(AuthUserGetRequest { name }).await)?;
         Ok(user.map(|user| user.roles))
     }
 
-    async fn role(&self, name: &str) -> Result<Option<Grants>, String> {
+    async fn role(&self, name: &str) -> Result<Option<Grants>, CallError> {
         let role = name.to_owned();
         let role = none_if_not_found(self.client().role_get(AuthRoleGetRequest { role }).await)?;
         let to_grant = |permission: Permission| {
@@ -143,7 +147,7 @@ impl Session for GrpcSession {
         &self,
         user: &str,
         password: &Password,
-    ) -> Result<PasswordCheck, String> {
+    ) -> Result<PasswordCheck, CallError> {
         let request = AuthenticateRequest {
             name: user.to_owned(),
             password: password.0.clone(),
@@ -151,13 +155,13 @@ impl Session for GrpcSession {
         match discard_response(self.client().authenticate(request).await) {
             Ok(()) => Ok(PasswordCheck::Matches),
             // The user was created without a password, so etcd refuses every password and a login is impossible.
-            Err(error) if error.contains("no password user") => Ok(PasswordCheck::Impossible),
-            Err(error) if error.contains("authentication failed") => Ok(PasswordCheck::Differs),
+            Err(error) if error.is_refusal("no password user") => Ok(PasswordCheck::Impossible),
+            Err(error) if error.is_refusal("authentication failed") => Ok(PasswordCheck::Differs),
             Err(error) => Err(error),
         }
     }
 
-    async fn change(&self, change: &Change) -> Result<(), String> {
+    async fn change(&self, change: &Change) -> Result<(), CallError> {
         let mut client = self.client();
         let password_request = |name, password| AuthUserChangePasswordRequest {
             name,

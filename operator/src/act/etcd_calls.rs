@@ -2,7 +2,7 @@
 
 use std::future::Future;
 
-use planner::{names::DEFRAGMENTED, observed::Observed, step::EtcdStep};
+use planner::{etcd::CallError, names::DEFRAGMENTED, observed::Observed, step::EtcdStep};
 use serde_json::json;
 
 use super::{Executor, Outcome, api::within_lease};
@@ -95,7 +95,7 @@ impl<E: Etcd> Executor<'_, E> {
     async fn call_etcd(
         &self,
         action: &str,
-        call: impl Future<Output = Result<CallOutcome, String>>,
+        call: impl Future<Output = Result<CallOutcome, CallError>>,
     ) -> Result<Outcome, Error> {
         let call = async {
             call.await.map_err(|response| Error::Etcd {

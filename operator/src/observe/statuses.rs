@@ -2,7 +2,7 @@
 
 use futures::future::join_all;
 use planner::{
-    etcd::{Alarm, StatusReport},
+    etcd::{Alarm, CallError, StatusReport},
     observed::Observed,
 };
 use proto::errors::NO_COPY;
@@ -15,7 +15,7 @@ use super::with_timeout;
 pub(super) async fn fetch_statuses<E: Etcd>(
     etcd: &E,
     observed: &Observed,
-) -> Vec<(i64, Result<StatusReport, String>)> {
+) -> Vec<(i64, Result<StatusReport, CallError>)> {
     let requests = observed
         .callable_members()
         .map(|(number, address, timeout)| async move {
@@ -28,7 +28,7 @@ pub(super) async fn fetch_statuses<E: Etcd>(
 pub(super) async fn query_cluster<E: Etcd>(
     etcd: &E,
     observed: &mut Observed,
-    statuses: Vec<(i64, Result<StatusReport, String>)>,
+    statuses: Vec<(i64, Result<StatusReport, CallError>)>,
 ) {
     for (number, response) in statuses {
         if let Some(member) = observed.members.get_mut(&number) {
@@ -89,7 +89,7 @@ async fn fetch_sites<E: Etcd>(etcd: &E, observed: &mut Observed) {
         match member.and_then(|member| member.response.as_ref()) {
             Some(Ok(_)) => true,
             // A standby without a copy refuses etcd's calls. Only its site's status says why it has none.
-            Some(Err(error)) => error.contains(NO_COPY),
+            Some(Err(error)) => error.is_refusal(NO_COPY),
             None => false,
         }
     };

@@ -31,6 +31,7 @@ use operator::{
 };
 use parking_lot::Mutex;
 use planner::{
+    etcd::CallError,
     names::{SERVING_LABEL, Side},
     observed::access::{AllNames, Change, Grants, Keys, Password, PasswordCheck, Version},
     pki::{Authority, Certificate, Issuer, LEAF_LIFETIME, Pki},
@@ -131,7 +132,7 @@ struct ModelSession {
 impl Connect for RealMember {
     type Session = ModelSession;
 
-    async fn connect(&self, _: &ConnectionSettings, _: &str) -> Result<ModelSession, String> {
+    async fn connect(&self, _: &ConnectionSettings, _: &str) -> Result<ModelSession, CallError> {
         Ok(ModelSession {
             real_session: self.session().await,
             world: self.world.clone(),
@@ -140,7 +141,7 @@ impl Connect for RealMember {
 }
 
 impl Session for ModelSession {
-    async fn version(&self) -> Result<Version, String> {
+    async fn version(&self) -> Result<Version, CallError> {
         let cluster = self.world.lock().cluster(CLUSTER_NAME).unwrap();
         let id = cluster.status.unwrap().cluster_id.unwrap();
         Ok(Version {
@@ -149,15 +150,15 @@ impl Session for ModelSession {
         })
     }
 
-    async fn names(&self) -> Result<AllNames, String> {
+    async fn names(&self) -> Result<AllNames, CallError> {
         self.real_session.names().await
     }
 
-    async fn user(&self, name: &str) -> Result<Option<Vec<String>>, String> {
+    async fn user(&self, name: &str) -> Result<Option<Vec<String>>, CallError> {
         self.real_session.user(name).await
     }
 
-    async fn role(&self, name: &str) -> Result<Option<Grants>, String> {
+    async fn role(&self, name: &str) -> Result<Option<Grants>, CallError> {
         self.real_session.role(name).await
     }
 
@@ -165,18 +166,18 @@ impl Session for ModelSession {
         &self,
         user: &str,
         password: &Password,
-    ) -> Result<PasswordCheck, String> {
+    ) -> Result<PasswordCheck, CallError> {
         self.real_session.check_password(user, password).await
     }
 
-    async fn change(&self, change: &Change) -> Result<(), String> {
+    async fn change(&self, change: &Change) -> Result<(), CallError> {
         let is_write = true;
         let fault_kind = self
             .world
             .lock()
             .count_call_and_get_fault(is_write, &change.to_string());
         if let FaultKind::Refuse(_) = fault_kind {
-            return Err("injected failure".to_owned());
+            return Err(CallError::connection("injected failure"));
         }
         if *change == Change::Enable {
             // Every test declares the user `analyst` with a role before it enables authentication.
@@ -192,7 +193,7 @@ impl Session for ModelSession {
         match fault_kind {
             FaultKind::None => Ok(()),
             // The change was applied, but its response is lost.
-            _ => Err("the connection broke".to_owned()),
+            _ => Err(CallError::connection("the connection broke")),
         }
     }
 }

@@ -68,7 +68,10 @@ pub(crate) fn back_up_before_deletion(facts: &Facts<'_>) -> Option<Verdict> {
     let start = BackupStep::StartBackup(pod_name.clone());
     let (error, step) = match task {
         Some(task) => {
-            let error = task.result::<BaseInfo>(observed.now).and_then(Result::err);
+            let error = task
+                .result::<BaseInfo>(observed.now)
+                .and_then(Result::err)
+                .map(|error| error.message);
             let retry = error
                 .as_ref()
                 .and(retry_task(task, &pod_name, observed.now));

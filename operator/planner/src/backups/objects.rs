@@ -1,6 +1,6 @@
 //! Builds the objects for backups and restores. All their pods run `cairn` from the image of the members.
 
-use contract::backup::{WRITER_VARIABLE, Writer};
+use contract::backup::{FAILURE_CODES_VARIABLE, WRITER_VARIABLE, Writer};
 use crds::{
     EtcdBackup, EtcdRestore,
     backup::{ArchiveVolume, Backup, Moment},
@@ -372,6 +372,9 @@ impl Desired<'_> {
     /// A bare pod instead of a Job: the planner decides about retries, and a sidecar would keep a Job from completing.
     fn bare_pod(&self, name: &str, mut builder: PodBuilder) -> Result<Pod, SpecError> {
         builder.spec["restartPolicy"] = json!("Never");
+        builder
+            .env
+            .push(json!({ "name": FAILURE_CODES_VARIABLE, "value": "true" }));
         // A restored pod would run its task again.
         builder
             .labels

@@ -11,6 +11,7 @@ use crds::{
 };
 use serde_json::json;
 
+use crate::observed::backups::TaskError;
 use crate::{
     archive::{Location, Origin, bootstrap_snapshot, bootstrap_source},
     desired::hash,
@@ -62,7 +63,7 @@ pub(crate) fn archive_check_pod_name(facts: &Facts<'_>) -> Option<String> {
 }
 
 /// Whether the archive has a backup, or why it cannot be listed; `None` until the pod has answered.
-fn has_backup(facts: &Facts<'_>) -> Option<Result<bool, String>> {
+fn has_backup(facts: &Facts<'_>) -> Option<Result<bool, TaskError>> {
     let task = facts
         .observed
         .backups
@@ -70,7 +71,7 @@ fn has_backup(facts: &Facts<'_>) -> Option<Result<bool, String>> {
         .get(&archive_check_pod_name(facts)?)?;
     Some(match task.outcome(facts.observed.now)? {
         Ok(_) => Ok(true),
-        Err(error) if TaskFailure::of(&error) == Some(TaskFailure::NoArchive) => Ok(false),
+        Err(error) if error.failure == Some(TaskFailure::NoArchive) => Ok(false),
         Err(error) => Err(error),
     })
 }
@@ -178,7 +179,7 @@ pub(crate) fn check_own_archive(facts: &Facts<'_>) -> Option<Verdict> {
         Some(Ok(true)) => Some(existing_backup_reason(&archive)),
         Some(Err(error)) => Some(unreadable_archive_reason(
             &archive,
-            missing_secret.unwrap_or(&error),
+            missing_secret.unwrap_or(&error.message),
         )),
         None => refusal_message
             .map(|error| unreadable_archive_reason(&archive, error))

@@ -85,7 +85,7 @@ pub(crate) fn run_etcd_backup(facts: &Facts<'_>) -> Option<BackupStep> {
         }
         Some(task) => match task.result(observed.now) {
             None => status_in_phase(BackupPhase::Running, task.pod.problem.clone()),
-            Some(Err(error)) => status_in_phase(BackupPhase::Failed, Some(error)),
+            Some(Err(error)) => status_in_phase(BackupPhase::Failed, Some(error.message)),
             Some(Ok(base)) => completed_status(facts, etcd_backup, &base),
         },
     };

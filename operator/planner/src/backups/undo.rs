@@ -167,20 +167,18 @@ impl Run<'_> {
         let will_restart = task.pod.deleting && volume.is_some();
         let status = match task.result(self.facts.observed.now) {
             Some(Ok(undone)) => final_status(&undone),
-            Some(Err(error)) if TaskFailure::of(&error) == Some(TaskFailure::UnknownCommand) => {
+            Some(Err(error)) if error.failure == Some(TaskFailure::UnknownCommand) => {
                 let message =
                     "the server is too old for spec.undo: set spec.version to 0.2.2 or newer";
                 in_phase(RestorePhase::Failed, message.to_owned())
             }
-            Some(Err(error)) if TaskFailure::of(&error) == Some(TaskFailure::PlanReverted) => {
-                in_phase(
-                    RestorePhase::Failed,
-                    "that undo was reverted, and cannot be resumed: give undo.to for a new plan"
-                        .to_owned(),
-                )
-            }
+            Some(Err(error)) if error.failure == Some(TaskFailure::PlanReverted) => in_phase(
+                RestorePhase::Failed,
+                "that undo was reverted, and cannot be resumed: give undo.to for a new plan"
+                    .to_owned(),
+            ),
             Some(Err(error)) if !will_restart => {
-                in_phase(RestorePhase::Failed, error + &self.advice(volume))
+                in_phase(RestorePhase::Failed, error.message + &self.advice(volume))
             }
             _ => in_phase(
                 RestorePhase::Restoring,

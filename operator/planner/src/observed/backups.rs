@@ -1,5 +1,6 @@
 //! The observed state of a cluster's backups and restores.
 
+use contract::backup::TaskFailure;
 use std::{collections::BTreeMap, time::Duration};
 
 use contract::backup::{Report, Restored};
@@ -76,28 +77,51 @@ pub struct PlanVolume {
     pub deleting: bool,
 }
 
+/// Why a task has failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct TaskError {
+    /// What the planner may branch on.
+    pub failure: Option<TaskFailure>,
+    /// The error for users.
+    pub message: String,
+}
+
+impl TaskError {
+    fn of_pod(message: String) -> Self {
+        Self {
+            failure: None,
+            message,
+        }
+    }
+}
+
 /// A pod that takes one base backup, runs one restore, or lists the archive.
 #[derive(Clone, Debug, Default)]
 pub struct Task {
     /// The pod.
     pub pod: ObservedPod,
     /// The termination message of its container, after success or failure.
-    pub ended: Option<Result<String, String>>,
+    pub ended: Option<Result<String, TaskError>>,
     /// The PVC on which it keeps the plan of an undo.
     pub plan_volume: Option<String>,
 }
 
 impl Task {
     /// The task's result, parsed from the JSON in its termination message; `None` while it runs or may still start.
-    pub(crate) fn result<T: DeserializeOwned>(&self, now: Timestamp) -> Option<Result<T, String>> {
+    pub(crate) fn result<T: DeserializeOwned>(
+        &self,
+        now: Timestamp,
+    ) -> Option<Result<T, TaskError>> {
         Some(self.outcome(now)?.and_then(|json| {
-            serde_json::from_str(&json).map_err(|_| "its pod ended without a result".to_owned())
+            serde_json::from_str(&json)
+                .map_err(|_| TaskError::of_pod("its pod ended without a result".to_owned()))
         }))
     }
 
     /// The task's termination message, or its error; `None` while it runs or may still start. A pod that has not
     /// started within [`START_TIMEOUT`] counts as failed.
-    pub(crate) fn outcome(&self, now: Timestamp) -> Option<Result<String, String>> {
+    pub(crate) fn outcome(&self, now: Timestamp) -> Option<Result<String, TaskError>> {
         self.ended.clone().or_else(|| {
             let has_timed_out =
                 now.duration_since(self.pod.created?).unsigned_abs() > START_TIMEOUT;
@@ -106,8 +130,11 @@ impl Task {
                 .problem
                 .as_deref()
                 .unwrap_or("check that its Secrets and PVCs exist");
-            (has_timed_out && !self.pod.running)
-                .then(|| Err(format!("its pod did not start: {problem}")))
+            (has_timed_out && !self.pod.running).then(|| {
+                Err(TaskError::of_pod(format!(
+                    "its pod did not start: {problem}"
+                )))
+            })
         })
     }
 }

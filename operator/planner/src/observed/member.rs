@@ -12,6 +12,7 @@ use k8s_openapi::{
 };
 use kube::ResourceExt;
 
+use crate::etcd::CallError;
 use crate::{
     desired::{QUOTA_FLAG, TemplateId},
     etcd::StatusReport,
@@ -45,7 +46,7 @@ pub struct ObservedMember {
     /// Its pod.
     pub pod: Option<ObservedPod>,
     /// Its response to a status request; `None` if it was not called.
-    pub response: Option<Result<StatusReport, String>>,
+    pub response: Option<Result<StatusReport, CallError>>,
     /// Since when this process has seen its StatefulSet without a pod of the current template.
     pub pod_missing_since: Option<Timestamp>,
 }

@@ -1,11 +1,12 @@
 //! The state of pods, and why they do not run.
 
 use contract::Termination;
-use contract::backup::UNDO_HAD_CONFLICTS;
+use contract::backup::{TaskFailure, UNDO_HAD_CONFLICTS};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod};
 use serde_json::Value;
 
+use crate::observed::backups::TaskError;
 use crate::{
     desired::TemplateId,
     message::normalize_message,
@@ -168,22 +169,26 @@ pub fn parse_pod(pod: &Pod) -> ObservedPod {
 }
 
 /// The result or the error of a task's pod; `None` until it has terminated.
-pub fn parse_task_result(pod: &Pod) -> Option<Result<String, String>> {
+pub fn parse_task_result(pod: &Pod) -> Option<Result<String, TaskError>> {
     let status = pod.status.as_ref()?;
     let container = find_server_status(status.container_statuses.as_deref().unwrap_or_default());
     let termination = container.and_then(|container| container.state.as_ref()?.terminated.as_ref());
-    match termination.map(|termination| (termination.exit_code, termination.message.as_deref())) {
-        // `cairn backup` exits with 0 and its result, or with 1 and its error. Anything else is a problem of the pod.
-        Some((0, result)) => Some(Ok(result.unwrap_or_default().to_owned())),
-        Some((code, Some(result))) if code == i32::from(UNDO_HAD_CONFLICTS) => {
-            Some(Ok(result.to_owned()))
+    let exit_code = termination.map(|termination| termination.exit_code);
+    let output = termination.and_then(|termination| termination.message.as_deref());
+    let failure = exit_code.and_then(|code| TaskFailure::of(code, output.unwrap_or_default()));
+
+    let problem = match (exit_code, output) {
+        (Some(0), result) => return Some(Ok(result.unwrap_or_default().to_owned())),
+        (Some(code), Some(result)) if code == i32::from(UNDO_HAD_CONFLICTS) => {
+            return Some(Ok(result.to_owned()));
         }
-        Some((1, Some(error))) => Some(Err(describe_backup_problem(&normalize_message(error)))),
-        None if status.phase.as_deref() != Some("Failed") => None,
-        _ => Some(Err(describe_backup_problem(
-            &describe_problem(pod).unwrap_or_else(|| "its pod failed".to_owned()),
-        ))),
-    }
+        // Any other exit code is a problem of the pod, and not of the command.
+        (Some(code), Some(error)) if code == 1 || failure.is_some() => normalize_message(error),
+        (None, _) if status.phase.as_deref() != Some("Failed") => return None,
+        _ => describe_problem(pod).unwrap_or_else(|| "its pod failed".to_owned()),
+    };
+    let message = describe_backup_problem(&problem);
+    Some(Err(TaskError { failure, message }))
 }
 
 /// Rewords a problem for a backup or restore pod, whose resources and flags come from `spec.backup`.

@@ -1,5 +1,6 @@
 //! Reports whether the members of a standby follow their primary.
 
+use contract::REJOIN_ADVICE;
 use succession::text::find_problem;
 
 use crate::{
@@ -7,9 +8,6 @@ use crate::{
     message::{Reason, normalize_message},
     step::{Step, verdict::Verdict},
 };
-
-/// A member of any release names this command if only a person can decide about its copy.
-const REJOIN_ADVICE: &str = "'cairn standby rejoin'";
 
 /// Says whether all members follow.
 pub(crate) fn report_following(facts: &Facts<'_>) -> Verdict {
@@ -21,11 +19,10 @@ pub(crate) fn report_following(facts: &Facts<'_>) -> Verdict {
         );
         return Verdict::stalled(Reason::CopyDiffers, message);
     }
-    if let Some((number, site)) = observed
-        .sites
-        .iter()
-        .find(|(_, site)| site.problem.contains(REJOIN_ADVICE))
-    {
+    if let Some((number, site)) = observed.sites.iter().find(|(_, site)| {
+        site.needs_rejoin
+            .unwrap_or_else(|| site.problem.contains(REJOIN_ADVICE))
+    }) {
         let message = format!(
             "{}: {}. In place of that rejoin, replace the members with 'kubectl cairn replace'",
             observed.names.member(*number),

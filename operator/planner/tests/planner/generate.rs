@@ -13,7 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use planner::{
     Settings,
     desired::TemplateId,
-    etcd::{Alarm, AlarmKind, Hash, Member, StatusReport},
+    etcd::{Alarm, AlarmKind, CallError, Hash, Member, StatusReport},
     facts::quorum,
     message::Reason,
     metadata::ObjectVersion,
@@ -165,9 +165,9 @@ pub fn random_record(random: &mut RandomBytes, number: i64) -> Record {
     }
 }
 
-fn random_response(random: &mut RandomBytes) -> Result<StatusReport, String> {
+fn random_response(random: &mut RandomBytes) -> Result<StatusReport, CallError> {
     if random.rarely() {
-        return Err("cannot connect".into());
+        return Err(planner::etcd::CallError::Timeout);
     }
     Ok(StatusReport {
         cluster_id: random_cluster_id(random),
@@ -916,7 +916,7 @@ pub fn make_members_healthy(random: &mut RandomBytes, observed: &mut Observed) {
 
         if random.rarely() {
             pod.ready = false;
-            member.response = Some(Err("cannot connect".into()));
+            member.response = Some(Err(planner::etcd::CallError::Timeout));
         }
         member_list.push(Member {
             id,

@@ -115,7 +115,8 @@ fn a_manually_added_member_causes_no_removal() {
         // The PodDisruptionBudget is already a quorum of the voters: 2 of 3, or 3 of 4 with the unknown voter.
         observed.budget.as_mut().unwrap().min_available = if learner { 2 } else { 3 };
         // db-1 is restarting. Although it is unhealthy, it must not be removed to make room for the unknown member.
-        observed.members.get_mut(&1).unwrap().response = Some(Err("cannot connect".into()));
+        observed.members.get_mut(&1).unwrap().response =
+            Some(Err(planner::etcd::CallError::Timeout));
         let (observed, step) = plan_until_stable(observed);
         assert_eq!(
             (stalled_reason(&observed), step),
@@ -199,7 +200,7 @@ fn update_skips_pods_on_unreachable_nodes() {
         observed.nodes.insert("node-0".into(), node);
         // All members have an outdated spec, and have not been ready for ten minutes.
         for member in observed.members.values_mut() {
-            member.response = Some(Err("cannot connect".into()));
+            member.response = Some(Err(planner::etcd::CallError::Timeout));
             member.stateful_set.as_mut().unwrap().template = template_of(OLDER_SPEC);
             let pod = member.pod.as_mut().unwrap();
             pod.template = template_of(OLDER_SPEC);

@@ -26,7 +26,7 @@ pub fn start_following(observed: &mut Observed) {
         observed.budget,
     ) = (None, None, None);
     let member = observed.members.get_mut(&0).unwrap();
-    member.response = Some(Err("cannot connect".to_owned()));
+    member.response = Some(Err(planner::etcd::CallError::Timeout));
     member.volume.as_mut().unwrap().cluster_id = None;
     member
         .record

@@ -151,7 +151,7 @@ fn outgrow_noted_revision(observed: &mut Observed) {
 
 /// Makes a member fail: its server does not answer, and its pod has not been ready for ten minutes.
 fn fail_member(observed: &mut Observed, number: i64) {
-    member_mut(observed, number).response = Some(Err("cannot connect".into()));
+    member_mut(observed, number).response = Some(Err(planner::etcd::CallError::Timeout));
     let pod = pod_mut(observed, number);
     pod.ready = false;
     pod.readiness_changed_at = Some(minutes_ago(10));
@@ -336,7 +336,14 @@ fn set_archive_check(
             created: Some(minutes_ago(1)),
             ..ObservedPod::default()
         },
-        ended: pod_result.map(|result| result.map(str::to_owned).map_err(str::to_owned)),
+        ended: pod_result.map(|result| {
+            result
+                .map(str::to_owned)
+                .map_err(|error| planner::observed::backups::TaskError {
+                    failure: contract::backup::TaskFailure::of(1, error),
+                    message: error.to_owned(),
+                })
+        }),
         plan_volume: None,
     };
     observed.backups.tasks.insert(pod, task);

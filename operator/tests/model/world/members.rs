@@ -7,7 +7,7 @@ use mtls::connect::ConnectionSettings;
 use operator::etcd::{CallOutcome, Etcd};
 use parking_lot::Mutex;
 use planner::{
-    etcd::{Alarm, AlarmKind, Entry, Hash, Hashes, Member, StatusReport},
+    etcd::{Alarm, AlarmKind, CallError, Entry, Hash, Hashes, Member, StatusReport},
     pki::PresentedCertificates,
 };
 use proto::{
@@ -72,7 +72,7 @@ impl ModelEtcd {
         &self,
         description: &str,
         serve: impl FnOnce(&mut World) -> Result<T, String> + Send,
-    ) -> Result<T, String> {
+    ) -> Result<T, CallError> {
         let is_write = false;
         self.call(is_write, description, serve).await
     }
@@ -82,7 +82,7 @@ impl ModelEtcd {
         &self,
         description: &str,
         serve: impl FnOnce(&mut World) -> Result<T, String> + Send,
-    ) -> Result<T, String> {
+    ) -> Result<T, CallError> {
         let is_write = true;
         self.call(is_write, description, serve).await
     }
@@ -93,7 +93,7 @@ impl ModelEtcd {
         is_write: bool,
         description: &str,
         serve: impl FnOnce(&mut World) -> Result<T, String> + Send,
-    ) -> Result<T, String> {
+    ) -> Result<T, CallError> {
         let fault_kind = self
             .world
             .lock()
@@ -105,13 +105,13 @@ impl ModelEtcd {
                         .lock()
                         .log_write(&format!("etcd {description}"), &Value::Null);
                 }
-                serve(&mut self.world.lock())
+                serve(&mut self.world.lock()).map_err(CallError::Refused)
             }
-            FaultKind::Refuse(code) => Err(format!("injected {code}")),
+            FaultKind::Refuse(code) => Err(CallError::Refused(format!("injected {code}"))),
             FaultKind::Hang => futures::future::pending().await,
             FaultKind::LoseResponse => {
                 let _ = serve(&mut self.world.lock());
-                Err("the connection broke".to_owned())
+                Err(CallError::connection("the connection broke"))
             }
             FaultKind::KillOperatorBefore => {
                 self.world.lock().kill_operator();
@@ -173,7 +173,7 @@ impl Etcd for ModelEtcd {
         &self,
         address: &str,
         request: Option<cutover::Request>,
-    ) -> Result<cutover::Status, String> {
+    ) -> Result<cutover::Status, CallError> {
         self.call(
             request.is_some(),
             &format!("follower {request:?}"),
@@ -182,12 +182,12 @@ impl Etcd for ModelEtcd {
         .await
     }
 
-    async fn site_status(&self, address: &str, _: Duration) -> Result<SiteStatus, String> {
+    async fn site_status(&self, address: &str, _: Duration) -> Result<SiteStatus, CallError> {
         self.read("site status", |world| world.site_status(address))
             .await
     }
 
-    async fn change_site(&self, address: &str, change: Change) -> Result<CallOutcome, String> {
+    async fn change_site(&self, address: &str, change: Change) -> Result<CallOutcome, CallError> {
         self.write(&format!("{change:?} at {address}"), |world| {
             world.change_site(address, change)
         })
@@ -199,7 +199,7 @@ impl Etcd for ModelEtcd {
         &self,
         address: &str,
         timeout: Duration,
-    ) -> Result<PresentedCertificates, String> {
+    ) -> Result<PresentedCertificates, CallError> {
         self.hang_if_starting(address, timeout).await;
         self.read("fetch certificates", |world| {
             let process = world.processes.get(address).ok_or("cannot connect")?;
@@ -214,17 +214,17 @@ impl Etcd for ModelEtcd {
     }
 
     /// No step depends on the answer, so this call gets no faults.
-    async fn fetch_clients(&self, _: &str, _: Duration) -> Result<Vec<Client>, String> {
+    async fn fetch_clients(&self, _: &str, _: Duration) -> Result<Vec<Client>, CallError> {
         let connected = self.world.lock().connected_clients.clone();
-        connected.ok_or_else(|| "404 Not Found".to_owned())
+        connected.ok_or_else(|| CallError::Refused("404 Not Found".to_owned()))
     }
 
-    async fn backup_report(&self, _: &str, _: Duration) -> Result<Report, String> {
+    async fn backup_report(&self, _: &str, _: Duration) -> Result<Report, CallError> {
         self.read("backup report", |world| Ok(world.backup_report()))
             .await
     }
 
-    async fn status(&self, address: &str, timeout: Duration) -> Result<StatusReport, String> {
+    async fn status(&self, address: &str, timeout: Duration) -> Result<StatusReport, CallError> {
         self.hang_if_starting(address, timeout).await;
         self.read("status", |world| {
             if world
@@ -298,7 +298,7 @@ impl Etcd for ModelEtcd {
         .await
     }
 
-    async fn members(&self, addresses: &[String]) -> Result<Vec<Member>, String> {
+    async fn members(&self, addresses: &[String]) -> Result<Vec<Member>, CallError> {
         self.read("members", |world| {
             let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
             Ok(world.clusters[&cluster].members.clone())
@@ -306,7 +306,7 @@ impl Etcd for ModelEtcd {
         .await
     }
 
-    async fn is_auth_enabled(&self, addresses: &[String]) -> Result<bool, String> {
+    async fn is_auth_enabled(&self, addresses: &[String]) -> Result<bool, CallError> {
         self.read("auth status", |world| {
             cluster_id_with_quorum(world, &self.connection, addresses)?;
             Ok(world.is_auth_enabled)
@@ -318,7 +318,7 @@ impl Etcd for ModelEtcd {
         &self,
         addresses: &[String],
         peer_url: &str,
-    ) -> Result<CallOutcome, String> {
+    ) -> Result<CallOutcome, CallError> {
         self.write(&format!("add {peer_url}"), |world| {
             let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
             let running = world.running_members(cluster);
@@ -352,7 +352,7 @@ impl Etcd for ModelEtcd {
         .await
     }
 
-    async fn promote(&self, addresses: &[String], id: u64) -> Result<CallOutcome, String> {
+    async fn promote(&self, addresses: &[String], id: u64) -> Result<CallOutcome, CallError> {
         self.write(&format!("promote {id}"), |world| {
             let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
             let has_caught_up = world.has_caught_up(cluster, id);
@@ -378,7 +378,7 @@ impl Etcd for ModelEtcd {
         addresses: &[String],
         id: u64,
         peer_url: &str,
-    ) -> Result<CallOutcome, String> {
+    ) -> Result<CallOutcome, CallError> {
         self.write(
             &format!("set the peer URL of {id} to {peer_url}"),
             |world| {
@@ -395,7 +395,7 @@ impl Etcd for ModelEtcd {
         .await
     }
 
-    async fn remove(&self, addresses: &[String], id: u64) -> Result<CallOutcome, String> {
+    async fn remove(&self, addresses: &[String], id: u64) -> Result<CallOutcome, CallError> {
         self.write(&format!("remove {id}"), |world| {
             let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
             let running = world.running_members(cluster);
@@ -431,12 +431,12 @@ impl Etcd for ModelEtcd {
         .await
     }
 
-    async fn defragment(&self, address: &str) -> Result<CallOutcome, String> {
+    async fn defragment(&self, address: &str) -> Result<CallOutcome, CallError> {
         let serve = |world: &mut World| world.defragment(&self.connection, address);
         self.write("defragment", serve).await
     }
 
-    async fn move_leader(&self, leader: &str, transferee: u64) -> Result<CallOutcome, String> {
+    async fn move_leader(&self, leader: &str, transferee: u64) -> Result<CallOutcome, CallError> {
         self.write(&format!("transfer leadership to {transferee}"), |world| {
             let (cluster, member) = world
                 .member_at(&self.connection, leader)
@@ -462,7 +462,7 @@ impl Etcd for ModelEtcd {
         .await
     }
 
-    async fn alarms(&self, addresses: &[String]) -> Result<Vec<Alarm>, String> {
+    async fn alarms(&self, addresses: &[String]) -> Result<Vec<Alarm>, CallError> {
         self.read("alarms", |world| {
             let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
             let alarms = world.clusters[&cluster].databases.alarms.iter();
@@ -471,7 +471,7 @@ impl Etcd for ModelEtcd {
         .await
     }
 
-    async fn disarm(&self, addresses: &[String], alarm: Alarm) -> Result<CallOutcome, String> {
+    async fn disarm(&self, addresses: &[String], alarm: Alarm) -> Result<CallOutcome, CallError> {
         self.write(&format!("disarm {alarm:?}"), |world| {
             let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
             let quotas = world.quotas(cluster);
@@ -497,7 +497,7 @@ impl Etcd for ModelEtcd {
         &self,
         addresses: &[String],
         target_version: Option<&str>,
-    ) -> Result<CallOutcome, String> {
+    ) -> Result<CallOutcome, CallError> {
         self.write(&format!("downgrade to {target_version:?}"), |world| {
             let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
             let cluster = world.clusters.get_mut(&cluster).ok_or("not found")?;
@@ -506,7 +506,7 @@ impl Etcd for ModelEtcd {
         .await
     }
 
-    async fn compact(&self, addresses: &[String], revision: i64) -> Result<CallOutcome, String> {
+    async fn compact(&self, addresses: &[String], revision: i64) -> Result<CallOutcome, CallError> {
         self.write(&format!("compact {revision}"), |world| {
             let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
             let cluster = world.clusters.get_mut(&cluster).ok_or("not found")?;
@@ -524,7 +524,7 @@ impl Etcd for ModelEtcd {
         .await
     }
 
-    async fn is_compacted(&self, addresses: &[String], revision: i64) -> Result<bool, String> {
+    async fn is_compacted(&self, addresses: &[String], revision: i64) -> Result<bool, CallError> {
         self.read("is compacted", |world| {
             let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
             Ok(world.clusters[&cluster].databases.compacted >= revision)
@@ -536,7 +536,7 @@ impl Etcd for ModelEtcd {
         &self,
         addresses: &[String],
         alarms: &[Alarm],
-    ) -> Result<Option<Hashes>, String> {
+    ) -> Result<Option<Hashes>, CallError> {
         self.read("hashes", |world| {
             // Hashing takes several ticks. An identical request continues the running job; a different one replaces it.
             let is_same_job = |job: &HashJob| job.addresses == addresses && job.alarms == alarms;

@@ -168,8 +168,8 @@ impl Archive {
         let (archive, _, formats) = Self::connect(location, variables, create).await?;
         let formats = formats?;
         if !create && !formats.iter().any(|name| name == FORMAT_FOLDER) {
-            return Err(Error::Config(format!(
-                "there is no archive in {location}. Check that the bucket, the folder and the prefix are those that the \
+            return Err(Error::NoArchive(format!(
+                "{location}. Check that the bucket, the folder and the prefix are those that the \
                  backup was written to"
             )));
         }

@@ -15,6 +15,9 @@ pub enum Error {
     /// The location cannot hold an archive, or its settings are incomplete.
     #[error("{0}")]
     Config(String),
+    /// Nothing was ever written to the location.
+    #[error("there is no archive in {0}")]
+    NoArchive(String),
     /// The object store refused a request, or did not answer.
     #[error("could not {action}: {reason}{}", kind.advice())]
     Store {

@@ -143,12 +143,8 @@ impl Location {
                     ))
                 })?;
 
-                let store = LocalFileSystem::new_with_prefix(path).map_err(|_| {
-                    Error::Config(format!(
-                        "there is no archive in {}: no such folder",
-                        path.display()
-                    ))
-                })?;
+                let store = LocalFileSystem::new_with_prefix(path)
+                    .map_err(|_| Error::NoArchive(format!("{}: no such folder", path.display())))?;
                 Ok(Connection {
                     store: Arc::new(store.with_fsync(true)),
                     credentials_source: None,

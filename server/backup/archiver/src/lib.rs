@@ -56,6 +56,7 @@ use anyhow::{Context, anyhow};
 use archive::{Archive, Key, Keys, Location, Variables};
 use client::Members;
 use config::{Backup, BackupTask};
+use contract::backup::{FAILURE_CODES_VARIABLE, TaskFailure};
 use jiff::Timestamp;
 use process::{
     allocator,
@@ -104,12 +105,20 @@ pub fn start(backup: &Backup) -> ExitCode {
     if error.is::<OutputClosed>() {
         return ExitCode::SUCCESS;
     }
+    let code = match error.downcast_ref() {
+        Some(archive::Error::NoArchive(_))
+            if std::env::var_os(FAILURE_CODES_VARIABLE).is_some() =>
+        {
+            TaskFailure::NoArchive as u8
+        }
+        _ => FAILED,
+    };
     let error = format_error(&error);
     eprintln!("Error: {error}");
     if let Some(path) = &backup.result_file {
         let _ = fs::write(path, error);
     }
-    ExitCode::from(FAILED)
+    ExitCode::from(code)
 }
 
 fn read_keys(current: Option<&Path>, former: &[PathBuf]) -> anyhow::Result<Keys> {

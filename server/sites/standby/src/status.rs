@@ -107,6 +107,7 @@ impl Standby {
         if is_left_behind && !status.problem.is_empty() {
             status.problem = format!("{}. Its feed: {}", status.obstacle, status.problem);
         }
+        status.needs_rejoin = Some(status.problem.contains(contract::REJOIN_ADVICE));
         Ok(status)
     }
 

@@ -17,7 +17,9 @@ use anyhow::{Result, ensure};
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
-pub use self::{apply::Progress, check::NoRoom, file::plan_path, origin::OtherCluster};
+pub use self::{
+    apply::Progress, check::NoRoom, file::plan_path, origin::OtherCluster, saved::PlanReverted,
+};
 use self::{
     file::{Header, Outcome, PlanFile, Step, Value},
     origin::Origin,

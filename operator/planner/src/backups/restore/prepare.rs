@@ -11,6 +11,7 @@ use crds::{
 };
 use kube::ResourceExt;
 
+use crate::observed::backups::TaskError;
 use crate::{
     archive::{Location, Origin},
     backups::{
@@ -94,7 +95,8 @@ fn bootstrap(facts: &Facts<'_>, source: Source, restore: Option<&Restore<'_>>) -
         None => begin_restore(facts, source.attempt, None),
     };
     let task = current_task_pod_name(facts).and_then(|pod| observed.backups.tasks.get(&pod));
-    let task_error = task.and_then(|task| task.result::<Restored>(observed.now)?.err());
+    let task_error =
+        task.and_then(|task| Some(task.result::<Restored>(observed.now)?.err()?.message));
     let refused = observed
         .deferred
         .get(step.name())
@@ -264,7 +266,7 @@ impl Restore<'_> {
                 }))
             }
             // A failure ends an EtcdRestore. The bootstrap of a new cluster, which has no request, is retried.
-            (Some(Err(error)), Some(_)) => Some(self.fail_restore(&error)),
+            (Some(Err(error)), Some(_)) => Some(self.fail_restore(&error.message)),
             (Some(Err(_)), None) => {
                 let failed = observed.backups.tasks.get(&pod)?;
                 retry_task(failed, &pod, observed.now).map(Step::from)
@@ -346,7 +348,10 @@ impl Restore<'_> {
     }
 
     /// The result of the task in this pod; `None` until it has ended.
-    fn task_result<T: serde::de::DeserializeOwned>(&self, pod: &str) -> Option<Result<T, String>> {
+    fn task_result<T: serde::de::DeserializeOwned>(
+        &self,
+        pod: &str,
+    ) -> Option<Result<T, TaskError>> {
         self.facts
             .observed
             .backups

@@ -11,7 +11,8 @@ use std::{
 
 use anyhow::{Context, bail, ensure};
 use config::{Inspect, LeasedKeys, SourceFlags, UndoFlags};
-use contract::backup::{UNDO_HAD_CONFLICTS, Undone};
+use contract::backup::{FAILURE_CODES_VARIABLE, TaskFailure, UNDO_HAD_CONFLICTS, Undone};
+use inspect::undo::PlanReverted;
 use inspect::{
     Point, State,
     text::{count, escape, number},
@@ -55,7 +56,14 @@ pub(super) async fn run(command: &Inspect, flags: &UndoFlags) -> Result<(), Comm
         }
     }
 
-    match result.map_err(with_exit_code)?.conflicts {
+    let result = result.map_err(|why| {
+        if why.is::<PlanReverted>() && std::env::var_os(FAILURE_CODES_VARIABLE).is_some() {
+            let code = TaskFailure::PlanReverted as u8;
+            return CommandError { code, why };
+        }
+        with_exit_code(why)
+    });
+    match result?.conflicts {
         conflicts @ 1.. if !flags.dry_run => Err(CommandError::new(
             UNDO_HAD_CONFLICTS,
             format!(

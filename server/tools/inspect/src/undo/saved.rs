@@ -2,7 +2,11 @@
 //!
 //! Another history uses the same revisions for other writes. So no guard and no outcome of a plan counts there.
 
-use std::{collections::VecDeque, path::Path, sync::Arc};
+use std::{
+    collections::VecDeque,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use anyhow::{Result, bail, ensure};
 use proto::mvccpb::KeyValue;
@@ -13,6 +17,14 @@ use super::{
     origin::Origin,
     plan_path,
 };
+
+/// A plan cannot be resumed after its revert. The path is that of a new plan with its values.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "this plan was begun, and then reverted. For a new plan with its values, run 'cairn undo' with --resume {}",
+    .0.display()
+)]
+pub struct PlanReverted(PathBuf);
 use crate::{Compacted, Pages, Writable};
 
 /// Looks up keys in their order, page by page.
@@ -89,10 +101,7 @@ impl Plan {
                 .renew(rand::random(), Renewal::AfterRevert)
                 .await?
                 .save()?;
-            bail!(
-                "this plan was begun, and then reverted. For a new plan with its values, run 'cairn undo' with --resume {}",
-                renewed.display()
-            );
+            bail!(PlanReverted(renewed));
         }
         Ok(plan)
     }
