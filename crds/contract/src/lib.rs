@@ -18,6 +18,7 @@
 pub mod backup;
 pub mod clients;
 pub mod health;
+pub mod owner;
 pub mod room;
 
 use serde::{Deserialize, Serialize};

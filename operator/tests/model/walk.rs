@@ -2,6 +2,7 @@
 //! operator is killed at random calls. Then the events stop, and the cluster must converge to its spec. The invariants
 //! are checked at each tick.
 
+mod backups;
 mod migration;
 mod tools;
 

@@ -6,6 +6,7 @@
 //! `certificates.rs` those of TLS trust.
 
 pub mod backups;
+mod bucket;
 pub mod certificates;
 pub mod databases;
 mod disruptions;
@@ -431,6 +432,7 @@ impl World {
                 Some(1) if !has_pod => {}
                 Some(1) => continue,
                 Some(0) => {
+                    self.note_stop(&pod_name);
                     let since = *self.scaled_down_at.entry(uid).or_insert(self.tick);
                     if self.tick >= since + self.scale_down_lag_ticks {
                         let no_delete_options = Value::Null;

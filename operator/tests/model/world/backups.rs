@@ -14,7 +14,7 @@ use planner::{
 use serde_json::{Value, json};
 
 use crate::model::world::{
-    Cluster, Disk, NAMESPACE, World, kubelets::flag_value, pvcs_of, string_of,
+    Cluster, Disk, NAMESPACE, World, bucket::Bucket, kubelets::flag_value, pvcs_of, string_of,
     version::ClusterVersion,
 };
 
@@ -49,6 +49,9 @@ pub struct Archive {
     pub reverts: usize,
     /// The keys that clients change during each undo.
     pub undo_conflicts: u64,
+    pub bucket: Bucket,
+    /// The namespace that this world stands for, if it has a copy of another world's cluster.
+    pub namespace: Option<&'static str>,
 }
 
 impl Archive {
@@ -111,13 +114,20 @@ impl World {
                 (None, "--version") if pod["spec"]["nodeName"].is_null() => continue,
                 (None, _) => None,
                 // The archiver keeps running, and takes the first base of an empty archive.
-                (Some("Running"), "run")
-                    if self.archive.bases.is_empty() && !self.archive.is_lost =>
-                {
-                    let is_scheduled = true;
-                    let _ = self.create_base_backup(is_scheduled);
+                (Some("Running"), "run") => {
+                    if self.write_to_bucket(&pod)
+                        && self.archive.bases.is_empty()
+                        && !self.archive.is_lost
+                    {
+                        let is_scheduled = true;
+                        let _ = self.create_base_backup(is_scheduled);
+                    }
                     continue;
                 }
+                (Some("Running"), "now") if self.is_refused_by_bucket(&pod) => {
+                    Some(Err("the archive belongs to another EtcdCluster"))
+                }
+                (Some("Running"), "now") if !self.write_to_bucket(&pod) => continue,
                 (Some("Running"), "now") => {
                     let is_scheduled = false;
                     Some(self.create_base_backup(is_scheduled))
@@ -220,6 +230,8 @@ impl World {
             return Err("the archive does not have this moment");
         }
 
+        self.check_restored_data(pod);
+
         let initial_cluster = flag_value(pod, "initial-cluster").unwrap();
         let (name, url) = initial_cluster.split_once('=').unwrap();
         let pvc = self.store.pvc(name).ok_or("no volume")?;
@@ -279,7 +291,12 @@ impl World {
             reason: reason.to_owned(),
             message: "it fails".to_owned(),
         };
+        let is_refused = self.store.list_objects("pods").iter().any(|pod| {
+            pod["metadata"]["labels"][COMPONENT] == ARCHIVER_COMPONENT
+                && self.is_refused_by_bucket(pod)
+        });
         let problems = [
+            is_refused.then(|| problem("ArchiveNotOwned")),
             self.archive.is_full.then(|| problem("StoreFailing")),
             self.archive.is_lost.then(|| problem("ArchiveLost")),
             self.archive

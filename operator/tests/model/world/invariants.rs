@@ -14,6 +14,7 @@ impl World {
         self.check_certificates();
         self.check_url_schemes();
         self.check_restores();
+        self.check_successors();
 
         for id in self.clusters.keys().copied().collect::<Vec<_>>() {
             let cluster = &self.clusters[&id];

@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use crate::model::world::{CLUSTER_SCOPED, NAMESPACE, World, data_pvc_of, pvcs_of, string_of};
+use crate::model::world::{
+    CLUSTER_SCOPED, NAMESPACE, World, backups::is_backup_pod, data_pvc_of, is_ready, pvcs_of,
+    string_of,
+};
 
 /// The number of nodes. They are in three zones.
 const NODE_COUNT: usize = 7;
@@ -22,6 +25,10 @@ pub struct Nodes {
     volume_nodes: BTreeMap<String, String>,
     /// Whether the nodes have room only for the small pods of backups.
     pub are_full: bool,
+    /// What the scheduler has to choose from, and since when.
+    room: ((BTreeSet<String>, bool), String),
+    /// The pods that served when their StatefulSets were scaled to zero.
+    stopped_while_serving: BTreeSet<String>,
 }
 
 impl Nodes {
@@ -150,6 +157,51 @@ impl World {
         Some(node)
     }
 
+    /// Called for the pod of each StatefulSet that is scaled to zero.
+    pub(super) fn note_stop(&mut self, name: &str) {
+        let is_serving = self.store.pod(name).is_some_and(|pod| {
+            is_ready(pod)
+                && pod["metadata"]["deletionTimestamp"].is_null()
+                && !self.nodes.is_down(&node_of(pod))
+        });
+        if is_serving {
+            self.nodes.stopped_while_serving.insert(name.to_owned());
+        }
+    }
+
+    /// Checks that no healthy member has stopped for a successor that cannot start. Nodes that change after the
+    /// successor's PVC was created are not the operator's fault.
+    pub(super) fn check_successors(&mut self) {
+        let room = (self.usable_nodes(None), self.nodes.are_full);
+        if self.nodes.room.0 != room {
+            self.nodes.room = (room, self.store.now.clone());
+        }
+        self.nodes.stopped_while_serving.retain(|pod| {
+            let set = self
+                .store
+                .get("statefulsets", NAMESPACE, pod.trim_end_matches("-0"));
+            set.is_some_and(|set| set["spec"]["replicas"] == 0)
+        });
+        let stopped = &self.nodes.stopped_while_serving;
+        if stopped.is_empty() || stopped.iter().any(|pod| self.store.pod(pod).is_some()) {
+            return;
+        }
+
+        let stopped = format!("{stopped:?}");
+        for pod in self.store.list_objects("pods") {
+            let pvc = self.store.pvc(&data_pvc_of(&pod));
+            let was_foreseeable = pvc.is_some_and(|pvc| {
+                string_of(&pvc["metadata"]["creationTimestamp"]) > self.nodes.room.1
+            });
+            if !is_backup_pod(&pod) && node_of(&pod).is_empty() && was_foreseeable {
+                let successor = &pod["metadata"]["name"];
+                self.record_violation(format!(
+                    "{stopped} stopped for {successor}, which no node takes"
+                ));
+            }
+        }
+    }
+
     fn has_pending_pvc(&self, pod: &Value) -> bool {
         let pvc = |name: String| self.store.pvc(&name);
         pvcs_of(pod)
@@ -179,6 +231,7 @@ impl World {
         let volume_node = pvc_uid.and_then(|uid| self.nodes.volume_nodes.get(&uid));
         match self.usable_nodes(volume_node).len() {
             0 => "no node has room.".to_owned(),
+            count if self.nodes.are_full => format!("no node has room: {count} Insufficient cpu."),
             count => format!(
                 "no node has room: {count} node(s) didn't match pod anti-affinity rules. preemption: no victims found."
             ),

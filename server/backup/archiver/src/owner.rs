@@ -1,15 +1,12 @@
-//! An archive has one owner. A copy of a cluster's manifest names the same archive, and must not write to it: a rebuild
-//! of the original would get the copy's data.
-//!
-//! The archive has a list of records that only grows, and each number is written once. A cluster with another name than
-//! the owner is refused. One with the same name is a rebuild, or a copy in another Kubernetes. It asks, and gets the
-//! archive unless the owner objects in time. The objection and the handover compete for the same number.
+//! Reads and writes the records by which an archive has one owner. [`contract::owner`] has the rules.
 
 use std::time::Duration;
 
 use archive::Archive;
-use contract::backup::{TAKE_ARCHIVE, WRITER_VARIABLE, Writer};
-use serde::{Deserialize, Serialize};
+use contract::{
+    backup::{TAKE_ARCHIVE, WRITER_VARIABLE, Writer},
+    owner::{Next, NotOwned, Record, decide},
+};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
@@ -34,35 +31,6 @@ pub(super) enum Error {
         uid: String,
         token: String,
     },
-}
-
-/// The content of `owner-<number>.json`.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-struct Record {
-    #[serde(flatten)]
-    writer: Writer,
-    /// Whether the writer owns the archive from here on. Otherwise it asks for it.
-    owns: bool,
-}
-
-#[derive(Debug)]
-enum Next {
-    Write,
-    Own,
-    Ask,
-    AwaitObjection,
-}
-
-fn is_same_cluster(one: &Writer, other: &Writer) -> bool {
-    one.name == other.name && one.uid == other.uid
-}
-
-fn can_share(one: &Writer, other: &Writer) -> bool {
-    one.site.is_some()
-        && other.site.is_some()
-        && one.site != other.site
-        && !is_same_cluster(one, other)
 }
 
 /// One cluster's view of the records.
@@ -96,7 +64,12 @@ impl Ownership {
         let mut asked_at = None;
         loop {
             self.read().await?;
-            match self.decide()? {
+            let next = decide(&self.records, &self.writer);
+            match next.map_err(|NotOwned { owner, uid, token }| Error::NotOwned {
+                owner,
+                uid,
+                token,
+            })? {
                 Next::Write => return Ok(()),
                 Next::Ask => self.append(false).await?,
                 Next::AwaitObjection
@@ -120,61 +93,6 @@ impl Ownership {
                 Err(lost) => return lost,
             }
             sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    fn decide(&self) -> Result<Next, Error> {
-        let writer = &self.writer;
-        let is_own = |record: &Record| is_same_cluster(&record.writer, writer);
-
-        // Each site has at most one owner. An owner without a site is the only one.
-        let mut owners: Vec<(usize, &Writer)> = Vec::new();
-        for (position, record) in self
-            .records
-            .iter()
-            .enumerate()
-            .filter(|(_, record)| record.owns)
-        {
-            owners.retain(|(_, owner)| can_share(owner, &record.writer));
-            owners.push((position, &record.writer));
-        }
-        owners.retain(|(_, owner)| !can_share(owner, writer));
-        let rival = owners
-            .iter()
-            .rfind(|(_, owner)| !is_same_cluster(owner, writer));
-        let Some(&(position, owner)) = rival.or(owners.last()) else {
-            return Ok(Next::Own);
-        };
-        let (earlier, later) = self.records.split_at(position + 1);
-        if rival.is_none() {
-            let is_asked = later
-                .iter()
-                .any(|record| !can_share(&record.writer, writer));
-            return Ok(if is_asked || owner.site != writer.site {
-                Next::Own
-            } else {
-                Next::Write
-            });
-        }
-
-        // The token names this very record, so an annotation that is left behind or copied has no effect.
-        let token = format!(
-            "{}-{}",
-            owner.uid.get(..8).unwrap_or_default(),
-            position + 1
-        );
-        if writer.takes_over.as_ref() == Some(&token) {
-            Ok(Next::Own)
-        } else if owner.name != writer.name || earlier.iter().any(is_own) {
-            Err(Error::NotOwned {
-                owner: owner.name.clone(),
-                uid: owner.uid.clone(),
-                token,
-            })
-        } else if later.iter().any(is_own) {
-            Ok(Next::AwaitObjection)
-        } else {
-            Ok(Next::Ask)
         }
     }
 
