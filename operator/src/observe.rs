@@ -111,6 +111,8 @@ pub async fn observe<E: Etcd>(
 
     certificates::read_external_certificates(client, &mut observed).await?;
     read_root_password(client, &mut observed).await?;
+    observed.held_spec_hash = held_spec(&Facts::of(&observed), PodKind::Member)
+        .map(|held| desired.with_held(Some(&held)).template_id().spec_hash);
     let held = held_spec(&Facts::of(&observed), PodKind::Backup).map(Box::new);
     Box::pin(backups::read_backups(
         client,
@@ -164,6 +166,7 @@ fn observe_cluster_object(
 
         // `observe` fills in the remaining fields from later reads.
         template: TemplateId::default(),
+        held_spec_hash: None,
         members: BTreeMap::new(),
         migration: Box::default(),
         sites: BTreeMap::new(),

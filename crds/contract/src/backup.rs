@@ -24,9 +24,6 @@ pub struct Writer {
     pub name: String,
     /// Its UID.
     pub uid: String,
-    /// The name of its site. Sites with different names may share an archive, because only the primary writes.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub site: Option<String>,
     /// The token, from a refusal, with which a user takes the archive from its owner.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub takes_over: Option<String>,

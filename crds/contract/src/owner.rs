@@ -27,6 +27,8 @@ pub enum Next {
     Write,
     /// It adds a record that makes it the owner.
     Own,
+    /// It owns the archive, and says so again, because another cluster has asked for it.
+    Object,
     /// It adds a record that asks for the archive.
     Ask,
     /// It has asked, and becomes the owner if no objection comes in time.
@@ -51,28 +53,16 @@ pub struct NotOwned {
 pub fn decide(records: &[Record], writer: &Writer) -> Result<Next, NotOwned> {
     let is_own = |record: &Record| is_same_cluster(&record.writer, writer);
 
-    // Each site has at most one owner. An owner without a site is the only one.
-    let mut owners: Vec<(usize, &Writer)> = Vec::new();
-    for (position, record) in records.iter().enumerate().filter(|(_, record)| record.owns) {
-        owners.retain(|(_, owner)| can_share(owner, &record.writer));
-        owners.push((position, &record.writer));
-    }
-    owners.retain(|(_, owner)| !can_share(owner, writer));
-    let rival = owners
-        .iter()
-        .rfind(|(_, owner)| !is_same_cluster(owner, writer));
-    let Some(&(position, owner)) = rival.or(owners.last()) else {
+    let Some(position) = records.iter().rposition(|record| record.owns) else {
         return Ok(Next::Own);
     };
+    let owner = &records[position].writer;
     let (earlier, later) = records.split_at(position + 1);
-    if rival.is_none() {
-        let is_asked = later
-            .iter()
-            .any(|record| !can_share(&record.writer, writer));
-        return Ok(if is_asked || owner.site != writer.site {
-            Next::Own
-        } else {
+    if is_same_cluster(owner, writer) {
+        return Ok(if later.is_empty() {
             Next::Write
+        } else {
+            Next::Object
         });
     }
 
@@ -99,11 +89,4 @@ pub fn decide(records: &[Record], writer: &Writer) -> Result<Next, NotOwned> {
 
 fn is_same_cluster(one: &Writer, other: &Writer) -> bool {
     one.name == other.name && one.uid == other.uid
-}
-
-fn can_share(one: &Writer, other: &Writer) -> bool {
-    one.site.is_some()
-        && other.site.is_some()
-        && one.site != other.site
-        && !is_same_cluster(one, other)
 }

@@ -9,7 +9,6 @@ fn write_as(store: &mut Store, name: &str, takes_over: Option<&str>) {
     let writer = Writer {
         name: name.to_owned(),
         uid: "01234567".to_owned(),
-        site: None,
         takes_over: takes_over.map(str::to_owned),
     };
     store

@@ -64,6 +64,8 @@ pub struct Observed {
     pub settings: Settings,
     /// Identifies the desired pod template.
     pub template: TemplateId,
+    /// The hash of the settings that a new member gets, if those of `template` are held back.
+    pub held_spec_hash: Option<String>,
     /// Members that a user has asked to stop, by the fence annotation.
     pub fenced: BTreeSet<i64>,
     /// Hash of the whole spec.

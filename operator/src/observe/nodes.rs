@@ -61,7 +61,16 @@ pub(super) async fn read_relevant_nodes(
     let is_scaling_in = members_with_stateful_set.count()
         > usize::try_from(observed.spec.replicas).unwrap_or_default();
     // A cordon may require a leadership transfer, and the choice of the transferee depends on all members' nodes.
-    if is_scaling_in || observed.nodes.values().any(|node| node.cordoned) {
+    // If one node has got another zone, the others may have too.
+    let is_relabelled = observed.status.members.iter().any(|member| {
+        let node = member
+            .node
+            .as_ref()
+            .and_then(|node| observed.nodes.get(node));
+        let zones = member.zone.as_deref().zip(node.filter(|node| !node.gone));
+        zones.is_some_and(|(known, node)| known != node.zone.as_deref().unwrap_or_default())
+    });
+    if is_scaling_in || is_relabelled || observed.nodes.values().any(|node| node.cordoned) {
         read_nodes(client, all_nodes, observed).await?;
     }
     Ok(())

@@ -210,8 +210,11 @@ impl Objects {
             );
         }
         let has_secrets = !filter_by_cluster_uid(&self.secrets, names).is_empty();
-        let is_new =
-            volumes.is_empty() && filter_by_cluster_uid(&self.config_maps, names).is_empty();
+        // The PVC of a restore that never ended says nothing about TLS.
+        let is_staged =
+            |volume: &&PersistentVolumeClaim| volume.annotations().contains_key(names::RESTORE);
+        let is_new = volumes.iter().all(is_staged)
+            && filter_by_cluster_uid(&self.config_maps, names).is_empty();
         observed.infer_tls_mode(&tls_modes, has_secrets, is_new);
     }
 

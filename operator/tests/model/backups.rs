@@ -1234,11 +1234,26 @@ fn volumes_go_only_after_the_final_base() {
         ),
         (
             vec![Action::EditSpec(|spec| spec.hibernated = true).then_wait_for(Expect::Hibernated)],
-            delete,
+            delete.clone(),
             false,
             true,
         ),
         (vec![], in_foreground, false, true),
+        (
+            vec![
+                Action::EditSpec(|spec| spec.backup.as_mut().unwrap().before_deletion = false)
+                    .then_wait_for(Expect::Ready),
+                Action::EditSpec(|spec| {
+                    spec.paused = true;
+                    spec.backup.as_mut().unwrap().before_deletion = true;
+                })
+                .then_continue(),
+                Action::ReconcileTimes(PASSES_TO_SYNC_STATUS).then_continue(),
+            ],
+            delete,
+            true,
+            false,
+        ),
     ];
     for (case, (mut steps, end, has_base, does_stay)) in cases.into_iter().enumerate() {
         steps.push(end.then_wait_for(Expect::NoCluster));

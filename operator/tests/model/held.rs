@@ -104,3 +104,19 @@ fn restore_does_not_start_the_settings_that_halted_an_update() {
     );
     assert_eq!(world.condition(AVAILABLE).status, "True");
 }
+
+#[test]
+fn deleted_stateful_set_comes_back_with_the_old_settings() {
+    let mut spec = backup_spec_with_replicas(1);
+    spec.update.paused = true;
+    let world = world_after(&scenario_with_backups(
+        spec,
+        vec![
+            CHANGE.then_continue(),
+            Action::DeleteStatefulSet("db-0").then_continue(),
+            WAIT.then_continue(),
+        ],
+    ));
+    assert!(world.store.pod("db-0-0").is_some());
+    assert_eq!(count_changed_pods(&world), 0);
+}

@@ -2,7 +2,7 @@
 
 use crds::status::{
     Phase,
-    condition::{BACKUP_HEALTHY, FAULT_TOLERANT, READY},
+    condition::{AVAILABLE, BACKUP_HEALTHY, FAULT_TOLERANT, READY},
 };
 use serde_json::{from_value, json};
 
@@ -13,11 +13,11 @@ use crate::model::{
         backup_spec_with_replicas, event_notes, restore_status, scenario_with_backups, world_after,
     },
     scenario::{
-        Action, Expect, PASSES_TO_REACT, PASSES_TO_STAY_STABLE, create_cluster_with_replicas,
-        spec_with_replicas,
+        Action, Expect, PASSES_TO_REACT, PASSES_TO_STAY_STABLE, SpecEdit, annotate_to_adopt_pvcs,
+        create_cluster_with_replicas, spec_with_replicas,
     },
     simulation::try_run_scenario,
-    world::{World, string_of},
+    world::{MISSING_PRIORITY_CLASS, World, backups::TOO_EARLY, string_of},
 };
 
 #[test]
@@ -248,4 +248,82 @@ fn cluster_starts_from_an_uploaded_snapshot() {
         Action::CreateCluster(spec).then_wait_for(Expect::Ready),
     ]);
     assert_eq!((world.archive.restores, world.bootstraps.len()), (1, 0));
+}
+
+#[test]
+fn restore_starts_no_settings_that_never_ran() {
+    let cases: [(SpecEdit, Expect); 3] = [
+        (
+            |spec| spec.pod.priority_class_name = Some("high".to_owned()),
+            RESTORE_COMPLETED,
+        ),
+        (
+            |spec| spec.pod.priority_class_name = Some(MISSING_PRIORITY_CLASS.to_owned()),
+            RESTORE_COMPLETED,
+        ),
+        (
+            |spec| {
+                spec.update.paused = true;
+                spec.replication =
+                    from_value(json!({ "site": "east", "role": "Primary", "source": { "endpoints": ["http://west:2379"] } })).unwrap();
+            },
+            RESTORE_FAILED,
+        ),
+    ];
+    for (edit, end) in cases {
+        let world = world_after(&scenario_with_backups(
+            backup_spec_with_replicas(3),
+            vec![
+                Action::EditSpec(edit).then_continue(),
+                REQUEST_RESTORE.then_wait_for(end),
+                Action::ReconcileTimes(PASSES_TO_REACT).then_continue(),
+            ],
+        ));
+        assert_eq!(world.condition(AVAILABLE).status, "True");
+    }
+}
+
+#[test]
+fn pvc_of_a_failed_restore_does_not_switch_tls_off() {
+    let mut spec = spec_with_replicas(1);
+    spec.tls.enabled = None;
+    let source = json!({ "volume": { "claimName": "old" }, "to": { "time": TOO_EARLY } });
+    spec.bootstrap = from_value(json!({ "restore": source })).unwrap();
+    let mut mended = spec.clone();
+    mended.bootstrap =
+        from_value(json!({ "restore": { "volume": { "claimName": "old" } } })).unwrap();
+    let world = world_after(&vec![
+        Action::CreateCluster(spec).then_wait_for(Expect::Stalled("RestoreFailed")),
+        Action::DeleteCluster.then_wait_for(Expect::NoCluster),
+        Action::ChangeWorld(|world| {
+            world
+                .store
+                .objects
+                .retain(|(plural, ..), _| plural != "secrets")
+        })
+        .then_wait_for(Expect::NoCluster),
+        Action::CreateCluster(mended).then_wait_for(Expect::Stalled("AdoptionRequired")),
+        Action::ChangeWorld(|world| world.ca_history.extra_cas_allowed += 2).then_continue(),
+        Action::ChangeWorld(annotate_to_adopt_pvcs).then_wait_for(Expect::Ready),
+    ]);
+    let status = world.cluster(CLUSTER_NAME).unwrap().status.unwrap();
+    assert!(status.tls.unwrap().enabled);
+}
+
+#[test]
+fn new_zone_labels_are_noticed() {
+    world_after(&vec![
+        create_cluster_with_replicas(3),
+        Action::ChangeWorld(|world| {
+            for node in world.store.list_objects("nodes") {
+                let name = string_of(&node["metadata"]["name"]);
+                world.store.change("nodes", "", &name, |node| {
+                    node["metadata"]["labels"]["topology.kubernetes.io/zone"] = json!("a")
+                });
+            }
+        })
+        .then_wait_for(Expect::Predicate(|world| {
+            world.condition(FAULT_TOLERANT).reason == "SharedZone"
+        })),
+    ]);
 }

@@ -47,7 +47,7 @@ pub(crate) fn due_steps(facts: &Facts<'_>) -> impl Iterator<Item = BackupStep> {
 }
 
 /// Writes or deletes the NetworkPolicy for backups and restores.
-fn maintain_network_policy(facts: &Facts<'_>) -> Option<BackupStep> {
+pub(crate) fn maintain_network_policy(facts: &Facts<'_>) -> Option<BackupStep> {
     let spec = &facts.observed.spec;
     let is_needed =
         spec.network_policy.enabled && (spec.backup.is_some() || awaits_bootstrap(facts));
@@ -59,7 +59,7 @@ fn maintain_network_policy(facts: &Facts<'_>) -> Option<BackupStep> {
 }
 
 /// Creates or expands the archive's PVC, if `spec.backup.volume` has a size.
-fn maintain_volume(facts: &Facts<'_>) -> Option<BackupStep> {
+pub(crate) fn maintain_volume(facts: &Facts<'_>) -> Option<BackupStep> {
     let desired_size = facts
         .observed
         .spec

@@ -7,6 +7,7 @@ use contract::backup::BaseInfo;
 use crds::status::condition::STALLED;
 
 use crate::{
+    backups::archiver::{maintain_network_policy, maintain_volume},
     facts::{
         Facts,
         members::{live_stateful_set, running_pod},
@@ -95,8 +96,13 @@ pub(crate) fn back_up_before_deletion(facts: &Facts<'_>) -> Option<Verdict> {
         .condition(STALLED)
         .filter(|stalled| stalled.reason == Reason::FinalBaseFailed);
     let message = message.or(reported.map(|stalled| stalled.message.clone()));
+    // A user may mend the failure with another archive.
+    let steps = [maintain_network_policy(facts), maintain_volume(facts), step];
     Some(Verdict {
         stalled: message.map(|message| ConditionReason::new(Reason::FinalBaseFailed, message)),
-        ..working(first_not_deferred(facts, step.map(Step::from).into_iter()).unwrap_or(Step::Wait))
+        ..working(
+            first_not_deferred(facts, steps.into_iter().flatten().map(Step::from))
+                .unwrap_or(Step::Wait),
+        )
     })
 }

@@ -67,6 +67,15 @@ impl Desired<'_> {
                 .extend(count.map(|count| format!("--keep-{flag}={count}")));
         }
 
+        // A restored archiver would write to the bucket under the name of the original. An archive on a volume is
+        // copied along, and Velero's file system backup needs the pod for that.
+        let mut labels = self.names.labels();
+        if backup.volume.is_none() {
+            for labels in [&mut labels, &mut builder.labels] {
+                labels.insert(VELERO_EXCLUSION.to_owned(), "true".to_owned());
+            }
+        }
+
         let mut template = self.pod_template(builder, ARCHIVER_COMPONENT);
         let container = &mut template["spec"]["containers"][0];
         let livez = json!({ "path": "/livez", "port": "metrics" });
@@ -80,7 +89,7 @@ impl Desired<'_> {
             json!(hash(&json!([template, secrets_hash])));
 
         let mut deployment = json!({
-            "metadata": self.metadata(self.names.archiver(), &self.names.labels()),
+            "metadata": self.metadata(self.names.archiver(), &labels),
             "spec": {
                 "replicas": i32::from(!stopped),
                 "revisionHistoryLimit": 1,
@@ -295,11 +304,6 @@ impl Desired<'_> {
             name: format!("{}/{}", self.names.namespace, self.names.cluster),
             // Not the UID in the labels, which a backup tool copies to another Kubernetes.
             uid: self.names.uid.clone(),
-            site: self
-                .spec
-                .replication
-                .as_ref()
-                .map(|replication| replication.site.clone()),
             takes_over: self.takes_archive.map(str::to_owned),
         };
         // Kubernetes would replace $(NAME) with a variable, which may hold a credential.

@@ -54,8 +54,10 @@ pub fn held_spec(facts: &Facts<'_>, kind: PodKind) -> Option<EtcdClusterSpec> {
         let members = observed.members.iter();
         members.filter_map(|(number, member)| Some((*number, &live_stateful_set(member)?.template)))
     };
-    sets().find(|(_, template)| template.spec_hash != observed.template.spec_hash)?;
-    if kind == PodKind::Member && !is_update_held(facts) {
+    let mut spec_hashes = sets().map(|(_, template)| &template.spec_hash).peekable();
+    let is_applied = spec_hashes.peek().is_some()
+        && spec_hashes.all(|hash| *hash == observed.template.spec_hash);
+    if is_applied || (kind == PodKind::Member && !is_update_held(facts)) {
         return None;
     }
 
@@ -79,7 +81,8 @@ pub fn held_spec(facts: &Facts<'_>, kind: PodKind) -> Option<EtcdClusterSpec> {
 fn is_update_held(facts: &Facts<'_>) -> bool {
     let observed = facts.observed;
     let canary = &observed.spec.update.canary;
-    canary.pause_after_canary
+    observed.spec.update.paused
+        || canary.pause_after_canary
         || !canary.soak_time().is_zero()
         || observed.status.halted.is_some()
         || update_hold_reason(facts, &outdated_members(facts)).is_some()

@@ -6,7 +6,7 @@ use self::Decide::{ReadOnly, WithStatus};
 use crate::{
     backups::{
         archiver::maintain_backups,
-        deletion::back_up_before_deletion,
+        deletion::{back_up_before_deletion, set_finalizer},
         origin::check_own_archive,
         restore::{prepare::prepare_restore, switch::switch_to_restored_member},
     },
@@ -238,7 +238,12 @@ fn await_deletion(facts: &Facts<'_>) -> Option<Verdict> {
 }
 
 fn suspend_reconciliation(facts: &Facts<'_>) -> Option<Verdict> {
-    let step = || protective_step(facts).unwrap_or(Step::Rest);
+    let finalizer = || first_not_deferred(facts, set_finalizer(facts).map(Step::from).into_iter());
+    let step = || {
+        protective_step(facts)
+            .or_else(finalizer)
+            .unwrap_or(Step::Rest)
+    };
     facts
         .observed
         .spec

@@ -467,6 +467,7 @@ fn unbiased_state(random: &mut RandomBytes) -> Observed {
     let operation = random.maybe(random_operation);
 
     Observed {
+        held_spec_hash: None,
         backups: Default::default(),
         migration: Box::default(),
         sites: BTreeMap::new(),

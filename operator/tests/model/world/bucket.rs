@@ -35,7 +35,7 @@ impl World {
                     bucket.waited_ticks += 1;
                     return false;
                 }
-                Ok(Next::Own | Next::AwaitObjection) => true,
+                Ok(Next::Own | Next::Object | Next::AwaitObjection) => true,
                 Err(_) => return false,
             };
             bucket.waited_ticks = 0;

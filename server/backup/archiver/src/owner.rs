@@ -1,6 +1,6 @@
 //! Reads and writes the records by which an archive has one owner. [`contract::owner`] has the rules.
 
-use std::time::Duration;
+use std::{convert::Infallible, time::Duration};
 
 use archive::Archive;
 use contract::{
@@ -77,8 +77,21 @@ impl Ownership {
                 {
                     sleep(POLL_INTERVAL).await
                 }
-                Next::Own | Next::AwaitObjection => self.append(true).await?,
+                Next::Own | Next::Object | Next::AwaitObjection => self.append(true).await?,
             }
+        }
+    }
+
+    /// Objects to each request for an archive that the cluster owns, and takes no other.
+    pub async fn object(&mut self) -> Infallible {
+        loop {
+            if self.read().await.is_ok()
+                && matches!(decide(&self.records, &self.writer), Ok(Next::Object))
+            {
+                // The next round tries again.
+                let _ = self.append(true).await;
+            }
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -205,24 +218,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_sites_share_an_archive() {
+    async fn archiver_without_members_only_objects() {
         let (_folder, archive) = new_archive().await;
-        let mut primary = cluster(&archive, "east/db", "a");
-        primary.acquire().await.unwrap();
-        let mut standby = cluster(&archive, "west/db", "b");
-        standby.writer.site = Some("west".to_owned());
-        refusal_token(&mut standby).await;
+        let mut original = cluster(&archive, "prod/db", "a");
+        let _ = tokio::time::timeout(OBJECTION_TIMEOUT, original.object()).await;
+        assert!(original.records.is_empty());
 
-        primary.writer.site = Some("east".to_owned());
-        primary.acquire().await.unwrap();
-        standby.acquire().await.unwrap();
-        primary.acquire().await.unwrap();
-        assert_eq!(primary.records.len(), 3);
-        for site in [None, Some("east"), Some("west")] {
-            let mut copy = cluster(&archive, "staging/db", "c");
-            copy.writer.site = site.map(str::to_owned);
-            refusal_token(&mut copy).await;
-        }
+        original.acquire().await.unwrap();
+        let objecting = tokio::spawn(async move { original.object().await });
+        refusal_token(&mut cluster(&archive, "prod/db", "b")).await;
+        objecting.abort();
     }
 
     #[tokio::test(start_paused = true)]

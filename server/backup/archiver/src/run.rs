@@ -49,12 +49,14 @@ pub(super) async fn run(
     tokio::spawn(site::run(archive.clone(), members.clone()));
 
     let mut signal = std::pin::pin!(wait_for_signal());
+    let mut ownership = Ownership::from_environment(&archive)?;
     let (mut archiver, journal) = tokio::select! {
         started = JournalArchiver::begin(archive.clone(), members.clone(), status.clone()) => started?,
         signal = &mut signal => return signal,
+        Some(never) = OptionFuture::from(ownership.as_mut().map(Ownership::object)) => match never {},
     };
 
-    let ownership = Ownership::from_environment(&archive)?.map(Ownership::keep);
+    let ownership = ownership.map(Ownership::keep);
     let maintenance = Maintenance::new(
         archive,
         members,
@@ -81,12 +83,11 @@ pub(super) async fn run(
     let result = tokio::select! {
         result = archiver.archive_journal(journal) => result,
         signal_result = signal => signal_result,
-    // Nothing more may be written. The next start reports the refusal.
-    Some(lost) = OptionFuture::from(ownership) => {
-        cancellation.cancel();
-        return Err(lost.into());
-    }
-
+        // Nothing more may be written. The next start reports the refusal.
+        Some(lost) = OptionFuture::from(ownership) => {
+            cancellation.cancel();
+            return Err(lost.into());
+        }
         panicked = &mut maintenance => panicked.map_err(Into::into),
     };
     cancellation.cancel();

@@ -11,7 +11,6 @@ use crds::{
 };
 use kube::ResourceExt;
 
-use crate::observed::backups::TaskError;
 use crate::{
     archive::{Location, Origin},
     backups::{
@@ -22,14 +21,14 @@ use crate::{
     },
     facts::{
         Facts,
-        held::{PodKind, held_spec},
         members::{is_available, running_pod},
-        updates::{needs_update, version_problem},
+        updates::version_problem,
     },
     message::Reason,
     names::Side,
     observed::{
-        backups::{Progress, START_TIMEOUT, StagedMember},
+        backups::{Progress, START_TIMEOUT, StagedMember, TaskError},
+        pod::ObservedPod,
         requests::Request,
     },
     step::{
@@ -256,6 +255,11 @@ impl Restore<'_> {
                     "there is no certificate for {host}: see the condition TLSReady and spec.tls"
                 )))
             }
+            (Some(Ok(_)), Some(_))
+                if is_available(self.facts) && self.pods_with_new_settings().next().is_none() =>
+            {
+                self.await_settings()
+            }
             (Some(Ok(_)), Some(_)) if !self.has_place() => self.await_place(),
             (Some(Ok(mut restored)), _) => {
                 restored.warnings.extend(
@@ -303,6 +307,34 @@ impl Restore<'_> {
         }
     }
 
+    /// The ready pods of old members that have the settings of the new one. Only they show that those settings work.
+    fn pods_with_new_settings(&self) -> impl Iterator<Item = &ObservedPod> {
+        let observed = self.facts.observed;
+        let spec_hash = observed
+            .held_spec_hash
+            .as_ref()
+            .unwrap_or(&observed.template.spec_hash);
+        let pods = self
+            .old_members()
+            .filter_map(|(_, member)| running_pod(member));
+        pods.filter(move |pod| pod.ready && pod.template.spec_hash == *spec_hash)
+    }
+
+    /// Lets the rolling update try the settings. If it halts, the new member gets the earlier ones.
+    fn await_settings(&self) -> Option<Step> {
+        let progress = self.progress();
+        if saturating_add(progress.since, START_TIMEOUT) < self.facts.observed.now {
+            return Some(self.fail_restore(
+                "no member runs with the settings that the restored one would get, so no member was stopped. Let the \
+                 update reach a member or revert it, and restore again",
+            ));
+        }
+        self.report_step(
+            progress.phase,
+            "waiting until a member runs with the new settings",
+        )
+    }
+
     /// Whether the old members may stop: a node is known to take the new one, or they serve no client anyway.
     fn has_place(&self) -> bool {
         let (facts, number) = (self.facts, self.staged.member);
@@ -312,15 +344,8 @@ impl Restore<'_> {
 
         // An old member with the same settings leaves just the room that is needed.
         let volume_node = node_of_task(names.restore_pod(number));
-        let is_held = held_spec(facts, PodKind::Member).is_some();
-        let mut old_pods = self
-            .old_members()
-            .filter_map(|(_, member)| running_pod(member));
-        let gets_old_place = old_pods.any(|pod| {
-            pod.node.as_ref() == volume_node && (is_held || !needs_update(facts, &pod.template))
-        });
-
-        gets_old_place
+        self.pods_with_new_settings()
+            .any(|pod| pod.node.as_ref() == volume_node)
             || node_of_task(names.placement_pod(number)).is_some()
             || !is_available(facts)
     }
