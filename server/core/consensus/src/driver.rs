@@ -434,6 +434,7 @@ impl Driver {
         }
 
         match message.msg_type {
+            MessageType::MsgReadIndex if self.ignores_reads_of(message.from) => return Ok(()),
             MessageType::MsgReadIndex => {
                 self.reads.queue_forwarded_read(message);
                 return Ok(());

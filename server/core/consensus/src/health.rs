@@ -304,6 +304,9 @@ impl Monitor {
             self.answer_of(driver.node.raft.leader_id, now),
             Some(Answer::Report(leader)) if leader.delay.saturating_mul(SLOWER_FACTOR) > self.report.delay
         );
+        driver.stalls.etcd_peers = other_voters(driver)
+            .filter(|id| self.answer_of(*id, now) == Some(Answer::NoReport))
+            .collect();
         driver.failover.campaigns_last =
             self.episode.is_some() || self.vitals.round_trip > self.tick;
 

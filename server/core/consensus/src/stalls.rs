@@ -20,6 +20,8 @@ pub(crate) struct Stalls {
     commit: Stall,
     /// Whether the leader reports a disk that is as slow as this member's.
     pub is_leader_as_slow: bool,
+    /// The voters that are etcd, or an early Cairn. Their probes ask only for a read.
+    pub etcd_peers: Vec<u64>,
 }
 
 /// A number that changes with each progress, while there is work.
@@ -70,6 +72,11 @@ impl Driver {
     /// A leader that hangs too needs no push: it hands over if a better member exists.
     pub(crate) fn ignores_heartbeats(&self) -> bool {
         self.is_write_hung() && !self.stalls.is_leader_as_slow
+    }
+
+    /// A leader whose disk holds up all commits confirms no read of an etcd, whose probes would succeed by that.
+    pub(crate) fn ignores_reads_of(&self, peer: u64) -> bool {
+        self.is_write_hung() && self.is_commit_hung() && self.stalls.etcd_peers.contains(&peer)
     }
 
     fn is_hung(&self, stall: &Stall) -> bool {

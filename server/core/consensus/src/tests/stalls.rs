@@ -62,3 +62,19 @@ fn leader_stays_while_its_entries_are_on_their_way() {
     assert!(!cluster.node(1).driver.is_progress_in_doubt());
     assert!(cluster.node(1).driver.is_commit_hung());
 }
+
+#[test]
+fn leader_whose_disk_holds_up_commits_confirms_no_read_of_an_etcd() {
+    let mut cluster = led_by_first(&[1, 2, 3]);
+    cluster.node(1).driver.stalls.etcd_peers = vec![2];
+    cluster.node(1).disk_hangs = true;
+    for (ctx, is_confirmed) in [(7, true), (8, false)] {
+        cluster.propose(1, "a");
+        cluster.run_ticks(3 * TIMEOUT_TICKS);
+        cluster.node(2).reads.clear();
+        cluster.node(2).driver.read_index(ctx).unwrap();
+        cluster.run_ticks(2);
+        assert_eq!(!cluster.node(2).reads.is_empty(), is_confirmed);
+        cluster.isolated.insert(3);
+    }
+}
