@@ -75,6 +75,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors_path = Path::new(&env::var("OUT_DIR")?).join("descriptors.bin");
     fs::write(descriptors_path, descriptors.encode_to_vec())?;
     let all_descriptors = protox::compile(ETCD_FILES.iter().chain(CAIRN_FILES), ["proto"])?;
+    let all_path = Path::new(&env::var("OUT_DIR")?).join("all_descriptors.bin");
+    fs::write(all_path, all_descriptors.encode_to_vec())?;
     let mut config = prost_build::Config::new();
     // Bytes fields share the receive buffer instead of copying out of it.
     config.bytes(["."]);
@@ -82,6 +84,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         config.type_attribute(message, JSON_ATTRIBUTES);
     }
     config.field_attribute(".cairnpb.SiteStatus.failed_promotion", "#[serde(skip)]");
+    let only_if_known = "#[serde(skip_serializing_if = \"Option::is_none\")]";
+    config.field_attribute(".cairnpb.SiteStatus.needs_rejoin", only_if_known);
     if env::var_os("CARGO_FEATURE_GRPC").is_some() {
         let clients = tonic_prost_build::configure().build_server(false);
         let servers = tonic_prost_build::configure().build_client(false);

@@ -1,5 +1,6 @@
 //! Authentication, TLS, limits for clients, the audit stream, and hostile clients.
 
+pub(crate) mod access;
 pub(crate) mod auth;
 pub(crate) mod auth_clusters;
 pub(crate) mod hostile;

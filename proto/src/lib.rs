@@ -65,6 +65,8 @@ pub mod health {
 
 /// etcd's `.proto` files, compiled: an encoded `google.protobuf.FileDescriptorSet`.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+/// The same with Cairn's own files.
+pub const ALL_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/all_descriptors.bin"));
 
 #[cfg(test)]
 mod tests {

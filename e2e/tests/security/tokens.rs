@@ -14,8 +14,9 @@ use proto::{
     authpb::{Permission, permission::Type},
     etcdserverpb::{
         AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
-        AuthUserGrantRoleRequest, AuthenticateRequest, PutRequest, RangeRequest,
-        auth_client::AuthClient, kv_client::KvClient,
+        AuthUserChangePasswordRequest, AuthUserGrantRoleRequest, AuthenticateRequest, PutRequest,
+        RangeRequest, WatchCreateRequest, WatchRequest, auth_client::AuthClient,
+        kv_client::KvClient, watch_client::WatchClient, watch_request::RequestUnion,
     },
 };
 use rcgen::{KeyPair, SignatureAlgorithm};
@@ -254,6 +255,56 @@ async fn cairn_and_etcd_accept_each_others_tokens() {
             let etcdctl = Etcdctl::new(&etcdctl, server.url());
             assert_success(etcdctl.run(&["put", "a/2", "v", "--user=ann:ann"]));
         }
+    }
+}
+
+#[tokio::test]
+async fn new_password_ends_the_sessions_of_the_old_one() {
+    let folder = tempfile::tempdir().unwrap();
+    let jwt = Keys::new(folder.path(), None).flag("HS256");
+    for flag in ["--auth-token=simple", &jwt] {
+        let folder = tempfile::tempdir().unwrap();
+        let server = Server::start(Kind::Cairn, folder.path(), &[flag, "--bcrypt-cost=4"]);
+        create_users(&server).await;
+        let token = login(&server, "root", "root").await.unwrap();
+        let create = WatchCreateRequest {
+            key: "a/1".into(),
+            ..WatchCreateRequest::default()
+        };
+        let request = WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        };
+        let mut watch = WatchClient::new(channel(server.url()));
+        let mut responses = watch
+            .watch(with_token(&token, tokio_stream::once(request)))
+            .await
+            .unwrap()
+            .into_inner();
+        assert!(responses.message().await.unwrap().unwrap().created);
+
+        // The password of another user concerns neither the watch nor the token.
+        let mut auth = AuthClient::new(channel(server.url()));
+        let mut change_password = async |name: &str| {
+            let request = AuthUserChangePasswordRequest {
+                name: name.to_owned(),
+                password: "new".to_owned(),
+                ..AuthUserChangePasswordRequest::default()
+            };
+            auth.user_change_password(with_token(&token, request)).await
+        };
+        let write = async || {
+            let token = login(&server, "ann", "new").await.unwrap();
+            put_and_get(&server, &token, "a/1").await.unwrap();
+        };
+        change_password("ann").await.unwrap();
+        write().await;
+        assert_eq!(responses.message().await.unwrap().unwrap().events.len(), 1);
+
+        change_password("root").await.unwrap();
+        write().await;
+        let last = responses.message().await.unwrap().unwrap();
+        assert!(last.canceled && last.events.is_empty(), "{flag}: {last:?}");
+        change_password("ann").await.unwrap_err();
     }
 }
 

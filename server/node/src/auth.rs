@@ -15,6 +15,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use config::{AuthToken, Config};
 use oidc::Verifier;
+use prost::Message;
 use proto::etcdserverpb::{
     AuthUserAddRequest, AuthUserChangePasswordRequest, AuthenticateRequest,
     InternalAuthenticateRequest, InternalRaftRequest,
@@ -24,6 +25,7 @@ use sha2::{Digest, Sha256};
 use state::{
     Auth, AuthInfo, AuthReply, Error, Published, Reply, Tokens,
     auth::{ROOT, token_index},
+    validate,
 };
 use tokio::{sync::Semaphore, time::sleep};
 use tracing::{info, warn};
@@ -31,7 +33,7 @@ use tracing::{info, warn};
 use super::{
     backend::{NodeBackend, POLL_INTERVAL, trace_failure},
     shared::{Shared, Snapshot},
-    signer::Signer,
+    signer::{self, Signer},
 };
 
 /// Number of random letters in a simple token, before its index.
@@ -279,7 +281,17 @@ impl NodeBackend {
         let shared = self.shared();
         if let Some(signer) = shared.authenticator.signer() {
             // A JWT carries its auth revision. After a later change the client needs a new token.
-            return signer.user_of(token).ok_or(Error::InvalidAuthToken);
+            let user = signer.user_of(token).ok_or(Error::InvalidAuthToken)?;
+            // etcd does not ask for that revision where it checks the role root.
+            let auth = auth_store(shared);
+            let has_other_password = user.revision < auth.revision()
+                && signer::password_claim(token)
+                    .is_some_and(|claim| claim != password_fingerprint(&auth, &user.username));
+            return if has_other_password {
+                Err(Error::AuthOldRevision)
+            } else {
+                Ok(user)
+            };
         }
         let index = token_index(token).ok_or(Error::InvalidAuthToken)?;
         // A standby or a superseded member knows only its own tokens, so waiting cannot help.
@@ -377,10 +389,49 @@ impl NodeBackend {
             self.check_apply_backlog(&request).map_err(trace_failure)?;
             let (user, credential) = self.identify_with_credential_kind(caller).await?;
             let user = user.unwrap_or_default();
+            if self.is_auth_enabled() && self.find_refusal(&user, &request).is_some() {
+                Box::pin(self.confirm_refusal(&user, credential, &request)).await?;
+            }
             if credential == CredentialKind::Oidc {
                 return Box::pin(self.propose_at_current_revision(caller, user, request)).await;
             }
             self.propose_as_user(user, request).await
+        }
+    }
+
+    /// The error with which apply would refuse a request in this member's state. Apply has the last word on the rest.
+    fn find_refusal(&self, user: &AuthInfo, request: &InternalRaftRequest) -> Option<Error> {
+        let published = self.shared().published.load();
+        let auth = &published.auth;
+        let checked = auth.check_admin_request(user, request);
+        // The keys of a lease would have to be read.
+        checked
+            .and_then(|()| auth.check(user, request, &|_, _| Ok(None)))
+            .err()
+    }
+
+    /// Keeps a refused request out of the log, and so out of all backups. This member may lack the entry that permits it.
+    async fn confirm_refusal(
+        &self,
+        user: &AuthInfo,
+        credential: CredentialKind,
+        request: &InternalRaftRequest,
+    ) -> Result<(), Error> {
+        if self.shared().site.check_primary().is_err() {
+            return Ok(());
+        }
+        validate::check_request(request)?;
+        if request.encoded_len() > self.shared().settings.max_request_bytes {
+            return Err(Error::RequestTooLarge);
+        }
+        let _budget_hold = self.shared().budget.hold_request(request.encoded_len());
+        self.wait_linearizable().await?;
+        let alarm = state::find_blocking_alarm(&self.shared().published.load().alarms, request);
+        match self.find_refusal(user, request) {
+            // The token of an OIDC issuer stays valid, so its request is repeated at the current revision.
+            Some(Error::AuthOldRevision) if credential == CredentialKind::Oidc => Ok(()),
+            Some(refusal) => Err(alarm.unwrap_or(refusal)),
+            None => Ok(()),
         }
     }
 
@@ -460,8 +511,9 @@ impl NodeBackend {
                 ..InternalRaftRequest::default()
             };
             let reply = auth_reply(self.propose(proposal).await?)?;
-            if checked_revision == auth_store(self.shared()).revision() {
-                return self.add_jwt(&request.name, reply);
+            let auth = auth_store(self.shared());
+            if checked_revision == auth.revision() {
+                return self.add_jwt(&auth, &request.name, reply);
             }
             // The password may have been changed between the check and the entry.
             info!("users or roles were changed meanwhile; checking the password again");
@@ -469,12 +521,17 @@ impl NodeBackend {
     }
 
     /// Adds a JWT to the reply, if JWTs are configured.
-    fn add_jwt(&self, user: &str, mut reply: AuthReply) -> Result<AuthReply, Error> {
+    fn add_jwt(&self, auth: &Auth, user: &str, mut reply: AuthReply) -> Result<AuthReply, Error> {
         if let (Some(signer), AuthReply::Authenticated(response, revision)) =
             (self.shared().authenticator.signer(), &mut reply)
         {
             let now = UNIX_EPOCH.elapsed().unwrap_or_default();
-            let token = signer.sign(user, *revision, now);
+            let token = signer.sign(
+                user,
+                *revision,
+                Some(&password_fingerprint(auth, user)),
+                now,
+            );
             response.token = token.ok_or(Error::VerifyOnly)?;
         }
         Ok(reply)
@@ -555,10 +612,17 @@ impl AuthBackend for NodeBackend {
             let auth = &published.auth;
             auth.check_read(user, key, range_end)?;
             // The permit names the user, so that the watch can be checked again after a change of users or roles.
-            permit.0 = auth.is_enabled().then(|| user.username.as_str().into());
+            permit.user = auth.is_enabled().then(|| user.username.as_str().into());
+            permit.password_hash = auth.password_hash(&user.username).cloned();
             Ok(())
         };
         self.check_permission(caller, check).await?;
+
+        // This second look also shows that the token belongs to that very hash.
+        let (_, credential) = self.identify_with_credential_kind(caller).await?;
+        if caller.token().is_none() || credential == CredentialKind::Oidc {
+            permit.password_hash = None;
+        }
         Ok(permit)
     }
 
@@ -627,12 +691,19 @@ fn matches_hash(hash: &Bytes, password: &str) -> bool {
 }
 
 /// Identifies a token in the log, the same way as etcd.
-fn fingerprint(token: &str) -> String {
+fn fingerprint(token: impl AsRef<[u8]>) -> String {
     Sha256::digest(token)
         .iter()
         .take(FINGERPRINT_BYTES)
         .map(|byte| format!("{byte:02x}"))
         .collect()
+}
+
+/// Tells one password of a user from the next. Without the salt of the stored hash, it reveals nothing.
+fn password_fingerprint(auth: &Auth, user: &str) -> String {
+    auth.password_hash(user)
+        .map(fingerprint)
+        .unwrap_or_default()
 }
 
 /// The random part of a simple token.

@@ -1,5 +1,5 @@
-//! JWT auth tokens. A token carries its user and auth revision, so members need not store it. The signed bytes are
-//! identical to etcd's, and each server accepts the other's tokens.
+//! JWT auth tokens. A token carries its user and auth revision, so members need not store it. It has etcd's claims and
+//! one more, and each server accepts the other's tokens.
 
 use std::{
     path::Path,
@@ -25,6 +25,9 @@ use x509_cert::{
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of a key file.
 const MAX_FILE_BYTES: u64 = 1 << 20;
+
+/// The claim that names the password of the login. etcd ignores it.
+const PASSWORD_CLAIM: &str = "cairn-login";
 
 /// Signs and verifies tokens, and reloads the key files.
 pub(crate) struct Signer {
@@ -111,12 +114,21 @@ impl Signer {
 
     /// Issues a token for a user at an auth revision. `now` is the time since the epoch. Returns `None` without a
     /// private key.
-    pub fn sign(&self, user: &str, revision: u64, now: Duration) -> Option<String> {
-        let claims = serde_json::json!({
+    pub fn sign(
+        &self,
+        user: &str,
+        revision: u64,
+        password_fingerprint: Option<&str>,
+        now: Duration,
+    ) -> Option<String> {
+        let mut claims = serde_json::json!({
             "exp": now.saturating_add(self.options.ttl).as_secs(),
             "revision": revision,
             "username": user,
         });
+        if let Some(fingerprint) = password_fingerprint {
+            claims[PASSWORD_CLAIM] = fingerprint.into();
+        }
         let token = self.keys.load().signing.as_ref()?.sign(claims.to_string());
         if token.is_none() {
             warn!("could not sign a token");
@@ -165,6 +177,18 @@ impl Signer {
             revision: revision.context("it has no revision")? as u64,
         })
     }
+}
+
+/// The fingerprint of the password in a verified token. Those of etcd, and of Cairn before 0.2.9, have none.
+pub(crate) fn password_claim(token: &str) -> Option<String> {
+    Some(
+        Token::parse(token)
+            .ok()?
+            .claims
+            .get(PASSWORD_CLAIM)?
+            .as_str()?
+            .to_owned(),
+    )
 }
 
 /// A time claim, in whole seconds since the epoch. Zero means unset, as in etcd's library.
@@ -299,7 +323,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let signer = Signer::load(&options("HS256", folder.path(), "shared secret")).unwrap();
         let auth_revision = 7;
-        let token = signer.sign("ann", auth_revision, NOW).unwrap();
+        let token = signer.sign("ann", auth_revision, None, NOW).unwrap();
         let ann = AuthInfo {
             username: "ann".to_owned(),
             revision: auth_revision,
@@ -335,7 +359,7 @@ mod tests {
     fn a_token_cannot_choose_its_method() {
         let folder = tempfile::tempdir().unwrap();
         let hs512_signer = Signer::load(&options("HS512", folder.path(), "shared secret")).unwrap();
-        let token = hs512_signer.sign("root", 1, NOW).unwrap();
+        let token = hs512_signer.sign("root", 1, None, NOW).unwrap();
         let hs256_signer = Signer::load(&options("HS256", folder.path(), "shared secret")).unwrap();
         let error = hs256_signer.verify(&token, NOW).unwrap_err();
         assert!(error.to_string().contains("another method"), "{error}");
@@ -418,7 +442,7 @@ mod tests {
         let options = options("HS256", folder.path(), "old");
         let signer = Signer::load(&options).unwrap();
         let auth_revision = 7;
-        let old_token = signer.sign("ann", auth_revision, NOW).unwrap();
+        let old_token = signer.sign("ann", auth_revision, None, NOW).unwrap();
         let secret_file = options.private_key.clone().unwrap();
         // While the file is empty or missing, the old key stays in use.
         for unusable in [Some(""), None] {
@@ -427,13 +451,16 @@ mod tests {
                 None => std::fs::remove_file(&secret_file).unwrap(),
             }
             signer.refresh();
-            assert_eq!(signer.sign("ann", auth_revision, NOW).unwrap(), old_token);
+            assert_eq!(
+                signer.sign("ann", auth_revision, None, NOW).unwrap(),
+                old_token
+            );
         }
         // A new key invalidates the old token.
         std::fs::write(&secret_file, "new").unwrap();
         signer.refresh();
         signer.verify(&old_token, NOW).unwrap_err();
-        let new_token = signer.sign("ann", auth_revision, NOW).unwrap();
+        let new_token = signer.sign("ann", auth_revision, None, NOW).unwrap();
         signer.verify(&new_token, NOW).unwrap();
         // A plain secret is no key for an RSA method.
         Signer::load(&config::Jwt {

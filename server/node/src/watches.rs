@@ -166,6 +166,7 @@ impl Watches {
 /// The user of a watcher, and the keys that it reads.
 struct WatchedRange {
     user: Arc<str>,
+    password_hash: Option<Bytes>,
     key: Bytes,
     range_end: Bytes,
 }
@@ -211,7 +212,7 @@ impl WatchStream {
         }
     }
 
-    /// Cancels watchers whose users may no longer read their keys, and removes their events from `responses`. A
+    /// Cancels watchers whose users may no longer read their keys or have another password, and removes their events from `responses`. A
     /// permission change is published before any later write, so no event of such a write is sent.
     ///
     /// It does real work only after a change of users or roles.
@@ -239,8 +240,15 @@ impl WatchStream {
                 username: range.user.to_string(),
                 revision: auth.revision(),
             };
-            auth.check_read(&user, &range.key, &range.range_end)
-                .is_err()
+            let has_other_password = auth.is_enabled()
+                && range
+                    .password_hash
+                    .as_ref()
+                    .is_some_and(|hash| auth.password_hash(&range.user) != Some(hash));
+            has_other_password
+                || auth
+                    .check_read(&user, &range.key, &range.range_end)
+                    .is_err()
         };
         let revoked: Vec<i64> = self
             .watched_ranges
@@ -307,9 +315,10 @@ impl WatchStream {
 impl WatchHandle for WatchStream {
     fn create(&mut self, request: WatchCreateRequest, permit: WatchPermit) -> Option<i64> {
         let id = self.with_hub(|hub| hub.create(self.stream_id, &request))?;
-        if let WatchPermit(Some(user)) = permit {
+        if let Some(user) = permit.user {
             let range = WatchedRange {
                 user,
+                password_hash: permit.password_hash,
                 key: request.key.clone(),
                 range_end: request.range_end.clone(),
             };

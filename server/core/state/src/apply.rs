@@ -21,6 +21,7 @@ use proto::{
 use succession::history;
 
 use crate::{
+    alarms::Alarms,
     alarms::alarm_key,
     auth::{self, AuthInfo, TokenChange, Tokens},
     cost,
@@ -134,7 +135,7 @@ impl<E: Engine> Batch<'_, E> {
         if let Err(rejection) = auth.check_admin_request(&caller, request) {
             return Ok(Some(rejection));
         }
-        if let Some(alarm) = self.find_blocking_alarm(request) {
+        if let Some(alarm) = find_blocking_alarm(&self.next_state.alarms, request) {
             return Ok(Some(alarm));
         }
         if !auth.is_enabled() {
@@ -154,27 +155,6 @@ impl<E: Engine> Batch<'_, E> {
             Some(error) => Err(error.into()),
             None => Ok(verdict.err()),
         }
-    }
-
-    /// CORRUPT blocks key-value requests, lease grants and revocations. NOSPACE blocks only requests that add data.
-    fn find_blocking_alarm(&self, request: &InternalRaftRequest) -> Option<Error> {
-        let alarms = &self.next_state.alarms;
-        if let Some(fence) = alarms.fence()
-            && site::is_blocked_by(fence, request)
-        {
-            return Some(Error::Fenced);
-        }
-        if uses_store(request) && alarms.is_raised(AlarmType::Corrupt) {
-            return Some(Error::Corrupt);
-        }
-        // A transaction has a cost only if it contains a put.
-        let adds_data = request.put.is_some()
-            || request.lease_grant.is_some()
-            || request.txn.as_ref().is_some_and(|txn| cost::txn(txn) > 0);
-        if adds_data && alarms.is_raised(AlarmType::Nospace) {
-            return Some(Error::NoSpace);
-        }
-        None
     }
 
     fn is_beyond_quota(&self, request: &InternalRaftRequest) -> bool {
@@ -576,4 +556,24 @@ fn separate_fatal_error(result: Result<Reply, mvcc::Error>) -> ApplyResult {
             None => Err(error.into()),
         },
     }
+}
+
+/// CORRUPT blocks key-value requests, lease grants and revocations. NOSPACE blocks only requests that add data.
+pub fn find_blocking_alarm(alarms: &Alarms, request: &InternalRaftRequest) -> Option<Error> {
+    if let Some(fence) = alarms.fence()
+        && site::is_blocked_by(fence, request)
+    {
+        return Some(Error::Fenced);
+    }
+    if uses_store(request) && alarms.is_raised(AlarmType::Corrupt) {
+        return Some(Error::Corrupt);
+    }
+    // A transaction has a cost only if it contains a put.
+    let adds_data = request.put.is_some()
+        || request.lease_grant.is_some()
+        || request.txn.as_ref().is_some_and(|txn| cost::txn(txn) > 0);
+    if adds_data && alarms.is_raised(AlarmType::Nospace) {
+        return Some(Error::NoSpace);
+    }
+    None
 }

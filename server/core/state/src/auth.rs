@@ -155,6 +155,11 @@ impl Auth {
         }
     }
 
+    /// A user's password hash. It has a random salt, so each change of the password changes it.
+    pub fn password_hash(&self, user: &str) -> Option<&Bytes> {
+        self.users.get(user.as_bytes()).map(|user| &user.password)
+    }
+
     /// The password hash of an arbitrary user. A login with an unknown name is checked against it, so that the response
     /// time does not reveal which names exist. `None` when no user has a password. A name always selects the same user,
     /// so its timing is stable even if users differ in bcrypt cost.

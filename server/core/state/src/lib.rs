@@ -43,6 +43,7 @@ pub mod validate;
 pub mod version;
 
 pub use alarms::{Alarms, alarm_name};
+pub use apply::find_blocking_alarm;
 pub use auth::{Access, Auth, AuthInfo, AuthReply, Tokens};
 pub use buckets::{
     BucketRow, BucketSink, BucketSource, CopyError, check_rows, export, hash, import,

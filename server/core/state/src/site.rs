@@ -65,6 +65,8 @@ pub fn answer_locally<S: Read>(
     }
     is_auth_read(request).then(|| {
         state.auth.check_admin_request(caller, request)?;
+        // None of these requests names a lease.
+        state.auth.check(caller, request, &|_, _| Ok(None))?;
         let next_index = state.applied.index + 1;
         let outcome = auth::apply(&mut state.auth.clone(), request, next_index, header)?;
         if let Some(TokenChange::Assign { token, user }) = outcome.token_change {

@@ -15,7 +15,7 @@ use proto::etcdserverpb::{
 use state::{AuthReply, Error};
 use tonic::{Request, Response, Status};
 
-use crate::{AuthBackend, backend::AuthRequest, caller::Caller, gate, status};
+use crate::{AuthBackend, backend::AuthRequest, caller::Caller, status};
 
 pub(crate) struct AuthService<B> {
     pub backend: B,
@@ -30,7 +30,6 @@ macro_rules! auth_rpcs {
                 &self,
                 request: Request<$request>,
             ) -> Result<Response<$response>, Status> {
-                gate::admit_unless_learner(&self.backend, request.metadata()).await?;
                 let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
                 let convert_request: fn($request) -> AuthRequest = $convert_request;
                 let convert_reply: fn(AuthReply) -> Option<$response> = $convert_reply;

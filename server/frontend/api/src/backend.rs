@@ -7,6 +7,7 @@
 use std::{future::Future, sync::Arc, time::Duration};
 
 use budget::Budget;
+use bytes::Bytes;
 use proto::{
     cairnpb::{FollowResponse, Position, SiteChanged, SiteStatus, site_change::Change},
     etcdserverpb::{
@@ -106,10 +107,15 @@ pub struct Versions {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadPermit(pub Option<u64>);
 
-/// The user whose permissions allowed a watch; `None` if authentication was disabled then. As in etcd, a watch without
-/// a user continues after authentication is enabled, because its client had no way to present credentials.
+/// What has allowed a watch. The default is for a watch while authentication is disabled. As in etcd, that continues
+/// after authentication is enabled, because its client had no way to present credentials.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct WatchPermit(pub Option<Arc<str>>);
+pub struct WatchPermit {
+    /// The user whose permissions allow it.
+    pub user: Option<Arc<str>>,
+    /// The hash of the user's password, if the client has logged in with that.
+    pub password_hash: Option<Bytes>,
+}
 
 /// Why a member refuses or ends a journal stream.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -420,7 +426,7 @@ impl<B: KvBackend + LeaseBackend + ClusterBackend + MaintenanceBackend> FullBack
 pub trait WatchHandle: Send + 'static {
     /// Creates a watcher and returns its ID, or `None` if the request is rejected. In both cases the response comes
     /// through [`WatchHandle::next`]. The watcher is canceled with [`PERMISSION_DENIED`] when the permit's user may no
-    /// longer read its keys.
+    /// longer read its keys, or has another password.
     fn create(&mut self, request: WatchCreateRequest, permit: WatchPermit) -> Option<i64>;
     /// Whether the stream has a watcher with this ID.
     fn has_watcher(&self, watch_id: i64) -> bool;

@@ -10,7 +10,7 @@ use proto::etcdserverpb::{
 use state::Error;
 use tonic::{Request, Response, Status};
 
-use crate::{ClusterBackend, caller::Caller, gate, status};
+use crate::{ClusterBackend, caller::Caller, status};
 
 /// Characters allowed in the host of a URL besides letters and digits.
 const HOST_PUNCTUATION: &str = "-_.~!$&'()*+,;=<>\"";
@@ -27,15 +27,9 @@ impl<B: ClusterBackend> Cluster for ClusterService<B> {
         &self,
         request: Request<MemberAddRequest>,
     ) -> Result<Response<MemberAddResponse>, Status> {
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
-        let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
         let mut request = request.into_inner();
         request.peer_ur_ls =
             normalize_peer_urls(&request.peer_ur_ls).map_err(status::from_error)?;
-        self.backend
-            .require_root(&caller)
-            .await
-            .map_err(status::from_error)?;
         let (member, members) = self
             .backend
             .member_add(request)
@@ -52,12 +46,6 @@ impl<B: ClusterBackend> Cluster for ClusterService<B> {
         &self,
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
-        let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
-        self.backend
-            .require_root(&caller)
-            .await
-            .map_err(status::from_error)?;
         let members = self.backend.member_remove(request.into_inner().id).await;
         Ok(Response::new(MemberRemoveResponse {
             header: status::header(&self.backend),
@@ -69,12 +57,7 @@ impl<B: ClusterBackend> Cluster for ClusterService<B> {
         &self,
         request: Request<MemberUpdateRequest>,
     ) -> Result<Response<MemberUpdateResponse>, Status> {
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
         let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
-        self.backend
-            .require_root(&caller)
-            .await
-            .map_err(status::from_error)?;
         let request = request.into_inner();
         let linearizable = false;
         let known_members = self
@@ -98,7 +81,6 @@ impl<B: ClusterBackend> Cluster for ClusterService<B> {
         &self,
         request: Request<MemberListRequest>,
     ) -> Result<Response<MemberListResponse>, Status> {
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
         let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
         let linearizable = request.into_inner().linearizable;
         let members = self.backend.member_list(&caller, linearizable).await;
@@ -112,12 +94,7 @@ impl<B: ClusterBackend> Cluster for ClusterService<B> {
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
         let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
-        self.backend
-            .require_root(&caller)
-            .await
-            .map_err(status::from_error)?;
         let members = self
             .backend
             .member_promote(&caller, request.into_inner().id)

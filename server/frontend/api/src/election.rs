@@ -20,7 +20,6 @@ use crate::{
         CallerBackend, Event, QueueEntry, first_in_queue, get_op, get_request, header_revision,
         put_op, queue_key, queue_prefix, range_kvs, with_code_unknown,
     },
-    gate,
     stream::RaftLeaderMonitor,
 };
 
@@ -37,24 +36,13 @@ pub(crate) struct ElectionService<B> {
     pub backend: B,
 }
 
-impl<B: KvBackend + LeaseBackend> ElectionService<B> {
-    /// Checks that this member may serve the call, and returns a backend client with the caller's permissions.
-    async fn caller_backend<T: Sync>(
-        &self,
-        request: &Request<T>,
-    ) -> Result<CallerBackend<B>, Status> {
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
-        Ok(CallerBackend::from_request(&self.backend, request))
-    }
-}
-
 #[tonic::async_trait]
 impl<B: KvBackend + LeaseBackend> Election for ElectionService<B> {
     async fn campaign(
         &self,
         request: Request<CampaignRequest>,
     ) -> Result<Response<CampaignResponse>, Status> {
-        let caller_backend = self.caller_backend(&request).await?;
+        let caller_backend = CallerBackend::from_request(&self.backend, &request);
         let CampaignRequest {
             mut name,
             lease,
@@ -109,7 +97,7 @@ impl<B: KvBackend + LeaseBackend> Election for ElectionService<B> {
         &self,
         request: Request<ProclaimRequest>,
     ) -> Result<Response<ProclaimResponse>, Status> {
-        let caller_backend = self.caller_backend(&request).await?;
+        let caller_backend = CallerBackend::from_request(&self.backend, &request);
         let ProclaimRequest { leader, value } = request.into_inner();
         let leader = leader.ok_or_else(|| Status::unknown(NO_LEADER_KEY))?;
         let lease = caller_backend.lease_or_grant(leader.lease).await?;
@@ -122,7 +110,7 @@ impl<B: KvBackend + LeaseBackend> Election for ElectionService<B> {
         &self,
         request: Request<LeaderRequest>,
     ) -> Result<Response<LeaderResponse>, Status> {
-        let caller_backend = self.caller_backend(&request).await?;
+        let caller_backend = CallerBackend::from_request(&self.backend, &request);
         let prefix = queue_prefix(&request.into_inner().name);
         let queue_head_response = caller_backend
             .range(first_in_queue(&prefix))
@@ -145,7 +133,7 @@ impl<B: KvBackend + LeaseBackend> Election for ElectionService<B> {
         &self,
         request: Request<LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
-        let caller_backend = self.caller_backend(&request).await?;
+        let caller_backend = CallerBackend::from_request(&self.backend, &request);
         let must_end = RaftLeaderMonitor::new(&self.backend, request.metadata()).wait();
         let prefix = queue_prefix(&request.into_inner().name);
         let memory_hold = self
@@ -172,7 +160,7 @@ impl<B: KvBackend + LeaseBackend> Election for ElectionService<B> {
         &self,
         request: Request<ResignRequest>,
     ) -> Result<Response<ResignResponse>, Status> {
-        let caller_backend = self.caller_backend(&request).await?;
+        let caller_backend = CallerBackend::from_request(&self.backend, &request);
         let leader = request
             .into_inner()
             .leader

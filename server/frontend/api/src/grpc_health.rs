@@ -11,7 +11,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use crate::{Backend, gate, stream::RaftLeaderMonitor};
+use crate::{AuthBackend, gate, methods::index_of, stream::RaftLeaderMonitor};
+
+const SERVICE: &str = "grpc.health.v1.Health";
 
 /// How often a health watch polls the status.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -20,7 +22,7 @@ pub(crate) struct HealthService<B> {
     pub backend: B,
 }
 
-impl<B: Backend> HealthService<B> {
+impl<B: AuthBackend> HealthService<B> {
     fn serving_status(&self, service: &str) -> ServingStatus {
         if !service.is_empty() {
             ServingStatus::ServiceUnknown
@@ -39,12 +41,13 @@ fn health_response(status: ServingStatus) -> HealthCheckResponse {
 }
 
 #[tonic::async_trait]
-impl<B: Backend> Health for HealthService<B> {
+impl<B: AuthBackend> Health for HealthService<B> {
     async fn check(
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+        let method = const { index_of(SERVICE, "Check") };
+        gate::check(&self.backend, method, &request).await?;
         match self.serving_status(&request.get_ref().service) {
             ServingStatus::ServiceUnknown => Err(Status::not_found("unknown service")),
             status => Ok(Response::new(health_response(status))),
@@ -55,7 +58,8 @@ impl<B: Backend> Health for HealthService<B> {
         &self,
         request: Request<HealthListRequest>,
     ) -> Result<Response<HealthListResponse>, Status> {
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+        let method = const { index_of(SERVICE, "List") };
+        gate::check(&self.backend, method, &request).await?;
         // The empty service name stands for the whole server.
         let statuses = HashMap::from([(String::new(), health_response(self.serving_status("")))]);
         Ok(Response::new(HealthListResponse { statuses }))
@@ -67,7 +71,8 @@ impl<B: Backend> Health for HealthService<B> {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+        let method = const { index_of(SERVICE, "Watch") };
+        gate::check(&self.backend, method, &request).await?;
         let raft_leader_monitor = RaftLeaderMonitor::new(&self.backend, request.metadata());
         let service = request.into_inner().service;
         let health = Self {

@@ -25,7 +25,7 @@ pub(crate) use self::{
 };
 use crate::{
     AuthBackend, Caller, CommonName, Meter, Remote, deadline,
-    methods::{CODES, METHODS},
+    methods::{CODES, METHODS, Method},
     traffic::EndedCall,
 };
 
@@ -412,7 +412,11 @@ impl Drop for Call {
             ),
         };
 
-        let (service, method, _) = METHODS[self.method];
+        let Method {
+            service,
+            name: method,
+            ..
+        } = METHODS[self.method];
         audit.record(&Record {
             user: self.user.as_deref(),
             certificate: self

@@ -6,7 +6,7 @@ use proto::cairnpb::{FollowRequest, FollowResponse, journal_server::Journal};
 use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
 use tonic::{Request, Response, Status};
 
-use crate::{MaintenanceBackend, backend::JournalError, caller::Caller, gate, status};
+use crate::{MaintenanceBackend, backend::JournalError, caller::Caller, status};
 
 /// The metadata key that gives the log's first index to a reader that is too far behind.
 const FIRST_INDEX_KEY: &str = "cairn-first-index";
@@ -22,12 +22,7 @@ impl<B: MaintenanceBackend> Journal for JournalService<B> {
     type FollowStream = Responses;
 
     async fn follow(&self, request: Request<FollowRequest>) -> Result<Response<Responses>, Status> {
-        gate::admit_even_on_learner(&self.backend, request.metadata()).await?;
         let caller = Caller::from_request(&request);
-        self.backend
-            .require_root(&caller)
-            .await
-            .map_err(status::from_error)?;
         let responses = self
             .backend
             .journal(request.into_inner().after)

@@ -16,7 +16,8 @@ use crate::{
     checks,
     gate::{self, Requirements},
     interceptor::{Call, ClientInfo, Describe, DescribeResponse},
-    methods, range_stream,
+    methods::{self, METHODS, ServedBy},
+    range_stream,
     slow::{CallTimer, LoggedRequest},
     status,
 };
@@ -71,12 +72,7 @@ impl<B: KvBackend> Kv for KvService<B> {
         &self,
         request: Request<CompactionRequest>,
     ) -> Result<Response<CompactionResponse>, Status> {
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
         let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
-        self.backend
-            .require_root(&caller)
-            .await
-            .map_err(status::from_error)?;
         let mut response = self
             .backend
             .compact(&caller, request.into_inner())
@@ -134,7 +130,7 @@ impl KvCall {
         };
         // Start the timer after `Call::begin`, so that waiting for a rate limit does not count as slowness.
         let timer = CallTimer::start(backend.limits().slow, self.remote);
-        let admitted = gate::admit(backend, self.requirements, request.runs_on_learners()).await;
+        let admitted = gate::admit(backend, self.requirements, request.served_by()).await;
         let mut reply = match admitted {
             // The request is still needed for the slow-request log. Its clone shares keys and values.
             Ok(()) => request
@@ -165,9 +161,9 @@ pub(crate) trait KvRequest:
     /// The index of its method in [`methods::METHODS`].
     const METHOD_INDEX: usize;
 
-    /// Whether a learner may serve the request.
-    fn runs_on_learners(&self) -> bool {
-        false
+    /// The members that serve the request.
+    fn served_by(&self) -> ServedBy {
+        METHODS[Self::METHOD_INDEX].served_by
     }
 
     /// Validates the request and passes it to the backend.
@@ -183,8 +179,12 @@ pub(crate) trait KvRequest:
 impl KvRequest for RangeRequest {
     const METHOD_INDEX: usize = methods::index_of(SERVICE, "Range");
 
-    fn runs_on_learners(&self) -> bool {
-        self.serializable
+    fn served_by(&self) -> ServedBy {
+        if self.serializable {
+            ServedBy::Learners
+        } else {
+            METHODS[Self::METHOD_INDEX].served_by
+        }
     }
 
     async fn execute<B: KvBackend>(

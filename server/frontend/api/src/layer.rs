@@ -102,8 +102,7 @@ pub(crate) async fn track_call(
     let [timeout, api_version] = [deadline::TIMEOUT_HEADER, API_VERSION_KEY]
         .map(|name| request.headers().get(name).map(HeaderValue::as_bytes));
     let deadline = timeout.and_then(deadline::from_timeout_header);
-    let (_, _, method_kind) = METHODS[method_index];
-    let is_unary = method_kind == UNARY;
+    let is_unary = METHODS[method_index].kind == UNARY;
     let should_log_slow = is_unary && !kv::METHODS_WITH_OWN_SLOW_LOG.contains(&method_index);
     let remote = request.extensions().get::<Remote>().copied();
     let meter = Arc::clone(&layer.meter);
@@ -172,7 +171,8 @@ impl TrackedCall {
 impl Drop for TrackedCall {
     fn drop(&mut self) {
         if let Some(timer) = &self.timer {
-            let (service, method, _) = METHODS[self.metered_call.method_index()];
+            let row = METHODS[self.metered_call.method_index()];
+            let (service, method) = (row.service, row.name);
             timer.log_method_if_slow(format_args!("/{service}/{method}"));
         }
         if let Some(trace_span) = &self.trace_span {

@@ -17,7 +17,9 @@ use crate::{
     LeaseBackend, Meter,
     caller::Caller,
     eviction::{Trouble, resumes_streams},
-    gate, status,
+    gate,
+    methods::index_of,
+    status,
     stream::{self, RaftLeaderMonitor},
 };
 
@@ -31,7 +33,6 @@ impl<B: LeaseBackend> Lease for LeaseService<B> {
         &self,
         request: Request<LeaseGrantRequest>,
     ) -> Result<Response<LeaseGrantResponse>, Status> {
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
         let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
         let mut response = self
             .backend
@@ -46,7 +47,6 @@ impl<B: LeaseBackend> Lease for LeaseService<B> {
         &self,
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
         let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
         let response = self
             .backend
@@ -76,7 +76,8 @@ impl<B: LeaseBackend> Lease for LeaseService<B> {
         if eviction.trouble().is_some_and(must_move) {
             return Err(status::from_error(Error::MemberUnhealthy));
         }
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
+        let method = const { index_of("etcdserverpb.Lease", "LeaseKeepAlive") };
+        gate::check(&self.backend, method, &request).await?;
 
         let leaderless = RaftLeaderMonitor::new(&self.backend, request.metadata()).wait();
         let must_end = async move {
@@ -107,7 +108,6 @@ impl<B: LeaseBackend> Lease for LeaseService<B> {
         &self,
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
         let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
         let request = request.into_inner();
         let id = request.id;
@@ -129,7 +129,6 @@ impl<B: LeaseBackend> Lease for LeaseService<B> {
         &self,
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
         let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
         let mut response = self
             .backend

@@ -7,7 +7,7 @@
 //!
 //! Start reading in `backend.rs`, then [`RouterConfig::router`] and `kv.rs`. `layer.rs` wraps every service, and
 //! `hot.rs` is the fast path for small KV calls. `interceptor.rs` adds limits and the audit stream.
-//! `http_health.rs` serves `/health`, `/livez` and `/readyz`.
+//! `methods.rs` says who may call what. `http_health.rs` serves `/health`, `/livez` and `/readyz`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -137,6 +137,9 @@ impl RouterConfig {
             let gateway = Gateway::new(grpc, max_message_bytes, charge_to_budget)?;
             http_routes = http_routes.merge(gateway.router());
         }
+        let check_access =
+            axum::middleware::from_fn_with_state(backend.clone(), gate::check_http::<B>);
+        let http_routes = http_routes.route_layer(check_access);
         let http_routes = self.access.add_host_and_origin_checks(
             http_routes.fallback(respond_unknown),
             backend,

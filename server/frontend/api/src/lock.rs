@@ -15,7 +15,7 @@ use crate::{
         CallerBackend, QueueEntry, first_in_queue, get_op, get_request, header_revision, put_op,
         queue_key, queue_prefix, range_kvs, with_code_unknown,
     },
-    gate, status,
+    status,
 };
 
 /// The error text of etcd's Go package.
@@ -28,7 +28,6 @@ pub(crate) struct LockService<B> {
 #[tonic::async_trait]
 impl<B: KvBackend + LeaseBackend> Lock for LockService<B> {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
         let caller_backend = CallerBackend::from_request(&self.backend, &request);
         let LockRequest { name, lease } = request.into_inner();
         let lease = caller_backend.lease_or_grant(lease).await?;
@@ -83,7 +82,6 @@ impl<B: KvBackend + LeaseBackend> Lock for LockService<B> {
         &self,
         request: Request<UnlockRequest>,
     ) -> Result<Response<UnlockResponse>, Status> {
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
         let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
         let request = DeleteRangeRequest {
             key: request.into_inner().key,

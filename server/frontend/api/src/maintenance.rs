@@ -8,7 +8,7 @@ use proto::etcdserverpb::{
 };
 use tonic::{Request, Response, Status};
 
-use crate::{MaintenanceBackend, caller::Caller, gate, snapshot, status};
+use crate::{MaintenanceBackend, caller::Caller, snapshot, status};
 
 /// etcd's error text.
 const UNKNOWN_METHOD: &str = "etcdserver: unknown method";
@@ -25,30 +25,18 @@ pub(crate) struct MaintenanceService<B> {
     pub backend: B,
 }
 
-impl<B: MaintenanceBackend> MaintenanceService<B> {
-    async fn require_root<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        let caller = Caller::from_request_if_auth_enabled(&self.backend, request);
-        self.backend
-            .require_root(&caller)
-            .await
-            .map_err(status::from_error)
-    }
-}
-
 #[tonic::async_trait]
 impl<B: MaintenanceBackend> Maintenance for MaintenanceService<B> {
     async fn alarm(
         &self,
         request: Request<AlarmRequest>,
     ) -> Result<Response<AlarmResponse>, Status> {
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
         let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
         let request = request.into_inner();
-        let permitted = match request.action() {
-            AlarmAction::Get => self.backend.require_user(&caller).await,
-            _ => self.backend.require_root(&caller).await,
-        };
-        permitted.map_err(status::from_error)?;
+        if request.action() != AlarmAction::Get {
+            let permitted = self.backend.require_root(&caller).await;
+            permitted.map_err(status::from_error)?;
+        }
         let mut response = self
             .backend
             .alarm(&caller, request)
@@ -58,16 +46,7 @@ impl<B: MaintenanceBackend> Maintenance for MaintenanceService<B> {
         Ok(Response::new(response))
     }
 
-    async fn status(
-        &self,
-        request: Request<StatusRequest>,
-    ) -> Result<Response<StatusResponse>, Status> {
-        gate::admit_even_on_learner(&self.backend, request.metadata()).await?;
-        let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
-        self.backend
-            .require_user(&caller)
-            .await
-            .map_err(status::from_error)?;
+    async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let mut response = self.backend.status().await.map_err(status::from_error)?;
         status::fill_header(&self.backend, &mut response.header);
         let mut response = Response::new(response);
@@ -87,10 +66,8 @@ impl<B: MaintenanceBackend> Maintenance for MaintenanceService<B> {
 
     async fn defragment(
         &self,
-        request: Request<DefragmentRequest>,
+        _: Request<DefragmentRequest>,
     ) -> Result<Response<DefragmentResponse>, Status> {
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
-        self.require_root(&request).await?;
         self.backend
             .defragment()
             .await
@@ -98,9 +75,7 @@ impl<B: MaintenanceBackend> Maintenance for MaintenanceService<B> {
         Ok(Response::new(DefragmentResponse::default()))
     }
 
-    async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
-        self.require_root(&request).await?;
+    async fn hash(&self, _: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
         let mut response = self.backend.hash().await.map_err(status::from_error)?;
         status::fill_header(&self.backend, &mut response.header);
         Ok(Response::new(response))
@@ -110,8 +85,6 @@ impl<B: MaintenanceBackend> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<HashKvRequest>,
     ) -> Result<Response<HashKvResponse>, Status> {
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
-        self.require_root(&request).await?;
         let mut response = self
             .backend
             .hash_kv(request.into_inner())
@@ -125,11 +98,8 @@ impl<B: MaintenanceBackend> Maintenance for MaintenanceService<B> {
 
     async fn snapshot(
         &self,
-        request: Request<SnapshotRequest>,
+        _: Request<SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        // Learners serve snapshots too, as in etcd.
-        gate::admit_even_on_learner(&self.backend, request.metadata()).await?;
-        self.require_root(&request).await?;
         snapshot::open(&self.backend).await
     }
 
@@ -137,8 +107,6 @@ impl<B: MaintenanceBackend> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<MoveLeaderRequest>,
     ) -> Result<Response<MoveLeaderResponse>, Status> {
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
-        self.require_root(&request).await?;
         let target = request.into_inner().target_id;
         self.backend
             .move_leader(target)
@@ -151,8 +119,6 @@ impl<B: MaintenanceBackend> Maintenance for MaintenanceService<B> {
         &self,
         request: Request<DowngradeRequest>,
     ) -> Result<Response<DowngradeResponse>, Status> {
-        gate::admit_unless_learner(&self.backend, request.metadata()).await?;
-        self.require_root(&request).await?;
         let request = request.into_inner();
         if DowngradeAction::try_from(request.action).is_err() {
             return Err(Status::unknown(UNKNOWN_METHOD));

@@ -80,7 +80,7 @@ impl Default for Meter {
     fn default() -> Self {
         let index_by_path = METHODS.iter().enumerate();
         let index_by_path = index_by_path
-            .map(|(index, (service, method, _))| (format!("/{service}/{method}"), index));
+            .map(|(index, method)| (format!("/{}/{}", method.service, method.name), index));
         Self {
             method_counters: METHODS.iter().map(|_| MethodCounters::default()).collect(),
             index_by_path: index_by_path.collect(),

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use crate::{KvBackend, caller::Caller, checks, gate, status, stream::RaftLeaderMonitor};
+use crate::{KvBackend, caller::Caller, checks, status, stream::RaftLeaderMonitor};
 
 /// Number of keys in the first chunk. Later chunks grow or shrink toward the maximum request size.
 const FIRST_CHUNK_KEYS: i64 = 10;
@@ -34,7 +34,6 @@ pub(crate) async fn open<B: KvBackend>(
     backend: &B,
     request: Request<RangeRequest>,
 ) -> Result<Response<ChunkStream>, Status> {
-    gate::admit_unless_learner(backend, request.metadata()).await?;
     let raft_leader_monitor = RaftLeaderMonitor::new(backend, request.metadata());
     let caller = Caller::from_request_if_auth_enabled(backend, &request);
     let request = request.into_inner();

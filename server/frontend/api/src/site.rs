@@ -11,14 +11,6 @@ pub(crate) struct SiteService<B> {
     pub backend: B,
 }
 
-impl<B: MaintenanceBackend> SiteService<B> {
-    async fn require_root<T: Sync>(&self, request: &Request<T>) -> Result<(), Status> {
-        let caller = Caller::from_request_if_auth_enabled(&self.backend, request);
-        let checked = self.backend.require_root(&caller).await;
-        checked.map_err(status::from_error)
-    }
-}
-
 #[tonic::async_trait]
 impl<B: MaintenanceBackend> Site for SiteService<B> {
     async fn status(
@@ -27,7 +19,9 @@ impl<B: MaintenanceBackend> Site for SiteService<B> {
     ) -> Result<Response<SiteStatus>, Status> {
         let source = &request.get_ref().successors_of;
         if source.is_empty() {
-            self.require_root(&request).await?;
+            let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
+            let permitted = self.backend.require_root(&caller).await;
+            permitted.map_err(status::from_error)?;
         }
         let mut status = self
             .backend
@@ -46,9 +40,9 @@ impl<B: MaintenanceBackend> Site for SiteService<B> {
 
     async fn change(&self, request: Request<SiteChange>) -> Result<Response<SiteChanged>, Status> {
         // A standby without a copy has no users, and so cannot check the caller. Its kept data brings its own.
-        if !self.backend.member_state().lacks_copy {
-            self.require_root(&request).await?;
-        } else if !matches!(request.get_ref().change, Some(Change::Resume(_))) {
+        if self.backend.member_state().lacks_copy
+            && !matches!(request.get_ref().change, Some(Change::Resume(_)))
+        {
             return Err(Status::failed_precondition(state::Error::NoCopy.text()));
         }
         let change = request.into_inner().change;

@@ -7,7 +7,7 @@ use proto::cairnpb::{
 };
 use tonic::{Request, Response, Status};
 
-use crate::{AuthBackend, caller::Caller, status, traffic::MAX_SAMPLES};
+use crate::{AuthBackend, traffic::MAX_SAMPLES};
 
 /// Maximum number of accounts in a response.
 const MAX_ACCOUNTS: usize = 5000;
@@ -18,21 +18,9 @@ pub(crate) struct UsageService<B> {
     pub backend: B,
 }
 
-impl<B: AuthBackend> UsageService<B> {
-    async fn require_root<T: Sync>(&self, request: &Request<T>) -> Result<(), Status> {
-        let caller = Caller::from_request_if_auth_enabled(&self.backend, request);
-        let checked = self.backend.require_root(&caller).await;
-        checked.map_err(status::from_error)
-    }
-}
-
 #[tonic::async_trait]
 impl<B: AuthBackend> Usage for UsageService<B> {
-    async fn list(
-        &self,
-        request: Request<UsageRequest>,
-    ) -> Result<Response<UsageResponse>, Status> {
-        self.require_root(&request).await?;
+    async fn list(&self, _: Request<UsageRequest>) -> Result<Response<UsageResponse>, Status> {
         let Some(limiter) = self
             .backend
             .interceptor()
@@ -57,7 +45,6 @@ impl<B: AuthBackend> Usage for UsageService<B> {
         &self,
         request: Request<SampleRequest>,
     ) -> Result<Response<SampleResponse>, Status> {
-        self.require_root(&request).await?;
         let request = request.into_inner();
         let duration = Duration::from_millis(request.milliseconds.into());
         if duration > MAX_SAMPLE_TIME {

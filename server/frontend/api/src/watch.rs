@@ -68,8 +68,8 @@ impl<B: KvBackend> Watch for WatchService<B> {
         // A watch that a drain has ended may come back. It then outlasts a short time without a leader, like an old one.
         let mut requirements = gate::Requirements::from_metadata(request.metadata());
         requirements.needs_leader &= eviction.trouble().is_none();
-        let is_allowed_on_learner = false;
-        gate::admit(&self.backend, requirements, is_allowed_on_learner).await?;
+        let served_by = methods::METHODS[METHOD_INDEX].served_by;
+        gate::admit(&self.backend, requirements, served_by).await?;
         let must_end = RaftLeaderMonitor::new(&self.backend, request.metadata()).wait();
         let (batch_sender, receiver) = mpsc::channel(BUFFERED_BATCHES);
 

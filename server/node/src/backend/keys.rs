@@ -33,13 +33,12 @@ impl NodeBackend {
         let may_write = |state: &Published<Snapshot>, user: &AuthInfo| {
             state.auth.check_txn(user, request, &|_, _| Ok(None))
         };
-        self.check_permission(caller, may_write).await?;
-
         // Without a turn, each waiting transaction would have a thread with a value in memory.
         let turn = self.shared.budget.begin_read().await;
+        let state = self.check_permission(caller, may_write).await?;
         let mut remaining_bytes =
             self.shared.budget.max_response_bytes() / COPIES_PER_IGNORE_VALUE_PUT;
-        let fits = self.read_blocking(self.published(), move |state| {
+        let fits = self.read_blocking(state, move |state| {
             // The thread reads on if the client disconnects.
             let _turn = turn;
             for key in keys {

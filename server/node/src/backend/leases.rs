@@ -8,11 +8,11 @@ use proto::etcdserverpb::{
     LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 };
-use state::{Access, Error, Reply, Revoked};
+use state::{Access, AuthInfo, Error, Published, Reply, Revoked};
 use tokio::time::{sleep, timeout};
 
 use super::{NodeBackend, POLL_INTERVAL, expect_reply};
-use crate::{child_spans, tasks};
+use crate::{child_spans, shared::Snapshot, tasks};
 
 impl NodeBackend {
     /// Waits until an expired lease is revoked, or this member loses leadership. Returns the error for the client.
@@ -301,6 +301,14 @@ impl api::LeaseBackend for NodeBackend {
             .await?;
         // Fail if users or roles changed during the request.
         self.recheck_permit(permit)?;
+        if !response.keys.is_empty() {
+            // Keys may have been attached since the check, or the leader may know more of them than this member.
+            let may_read_all = |state: &Published<Snapshot>, user: &AuthInfo| {
+                let mut keys = response.keys.iter();
+                keys.try_for_each(|key| state.auth.check_read(user, key, b""))
+            };
+            self.check_permission(caller, may_read_all).await?;
+        }
         // Drop the leader's header, so that the response gets this member's.
         response.header = None;
         Ok(response)

@@ -253,6 +253,20 @@ mod tests {
     }
 
     #[test]
+    fn what_does_not_show_its_kind_is_hidden() {
+        for start in [&b"\0k8s\x01"[..], b"k8s\0\xff", b"\xd9\xd9\xf7"] {
+            let value = [start, b"hunter2"].concat();
+            let json = Json::new(b"/tenant/secrets/a", &value, Secrets::Hidden);
+            assert_eq!((&json.shown.text[..], json.base64), ("(hidden)", None));
+            assert!(
+                Shown::new(b"key", &value, Secrets::Shown)
+                    .text
+                    .contains("hunter2")
+            );
+        }
+    }
+
+    #[test]
     fn patch_shows_changed_lines() {
         let patch = |before: &str, after: &str| {
             patch(

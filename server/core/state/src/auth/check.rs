@@ -14,7 +14,10 @@ pub type LeaseKeys<'a> = &'a dyn Fn(i64, &[u8]) -> Result<Option<Bytes>, Error>;
 impl Auth {
     /// Checks the user's permissions for a committed request. Requests that need the root role are checked first, by
     /// [`Auth::check_admin_request`].
-    pub(crate) fn check(
+    ///
+    /// # Errors
+    /// The error for the client.
+    pub fn check(
         &self,
         caller: &AuthInfo,
         r: &InternalRaftRequest,
@@ -52,7 +55,10 @@ impl Auth {
     }
 
     /// If a request administers users, roles or authentication, checks that the caller has the root role.
-    pub(crate) fn check_admin_request(
+    ///
+    /// # Errors
+    /// The error for the client.
+    pub fn check_admin_request(
         &self,
         caller: &AuthInfo,
         r: &InternalRaftRequest,

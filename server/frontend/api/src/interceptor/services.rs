@@ -1,5 +1,5 @@
-//! Wraps the services, so that their handlers need not know about the interceptor. Every method must be listed here,
-//! or the crate does not compile.
+//! Wraps the services, so that their handlers need not know about the interceptor or the table of access. Every method
+//! must be listed here, or the crate does not compile.
 
 use futures::{Stream, StreamExt, stream::BoxStream};
 use prost::Message;
@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{Call, ClientInfo};
 use crate::{
-    FullBackend, auth::AuthService, cluster::ClusterService, election::ElectionService,
+    FullBackend, auth::AuthService, cluster::ClusterService, election::ElectionService, gate,
     journal::JournalService, kv::KvService, lease::LeaseService, lock::LockService,
     maintenance::MaintenanceService, methods::index_of, site::SiteService, usage::UsageService,
 };
@@ -71,7 +71,10 @@ macro_rules! intercept {
                 let backend = &service.backend;
                 let method = const { index_of($name, $method) };
                 let call = Call::begin(backend, ClientInfo::from_request(backend, &request), method, request.get_ref()).await?;
-                let reply = service.$unary(request).await;
+                let reply = match gate::check(backend, method, &request).await {
+                    Ok(()) => service.$unary(request).await,
+                    Err(refusal) => Err(refusal),
+                };
                 if let Some(mut call) = call {
                     // LeaseRevoke passes the deleted keys in the response's extensions, for the audit record.
                     if let Some(revoked) = reply.as_ref().ok().and_then(|reply| reply.extensions().get()) {
@@ -89,7 +92,11 @@ macro_rules! intercept {
                 let backend = &service.backend;
                 let method = const { index_of($name, $stream_method) };
                 let call = Call::begin(backend, ClientInfo::from_request(backend, &request), method, request.get_ref()).await?;
-                throttle_stream(call, service.$stream(request).await)
+                let opened = match gate::check(backend, method, &request).await {
+                    Ok(()) => service.$stream(request).await,
+                    Err(refusal) => Err(refusal),
+                };
+                throttle_stream(call, opened)
             })*
 
             $($(type $direct_stream_type = $direct_response;)?

@@ -36,7 +36,7 @@ impl MeteredCall {
         meter.method_counters[method_index]
             .started
             .fetch_add(1, Relaxed);
-        let (_, _, method_kind) = METHODS[method_index];
+        let method_kind = METHODS[method_index].kind;
         let is_stream = method_kind != UNARY;
         meter.count_call_by_version(version, is_stream);
         Self {

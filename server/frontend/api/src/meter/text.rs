@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use metrics::Text;
 
 use super::{LatencyHistogram, Meter, MethodCounters};
-use crate::methods::{CODES, METHODS};
+use crate::methods::{CODES, METHODS, Method};
 
 /// Name prefixes of the services that appear in the metrics only after their first use. etcd either lacks these
 /// services, or registers them after it initializes its metrics.
@@ -25,11 +25,18 @@ fn load(counter: &AtomicU64) -> f64 {
 
 /// The service and the labels of each method, in the order of [`METHODS`].
 fn method_labels() -> impl Iterator<Item = (&'static str, String)> {
-    METHODS.iter().map(|(service, method, kind)| {
-        let labels =
-            format!(r#"grpc_method="{method}",grpc_service="{service}",grpc_type="{kind}""#);
-        (*service, labels)
-    })
+    METHODS.iter().map(
+        |Method {
+             service,
+             name,
+             kind,
+             ..
+         }| {
+            let labels =
+                format!(r#"grpc_method="{name}",grpc_service="{service}",grpc_type="{kind}""#);
+            (*service, labels)
+        },
+    )
 }
 
 impl Meter {

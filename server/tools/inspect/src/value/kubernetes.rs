@@ -11,6 +11,10 @@ use super::{Format, Secrets, Shown, debug, hex_dump};
 
 const ENVELOPE: &[u8] = b"k8s\0";
 const ENCRYPTED: &[u8] = b"k8s:enc:";
+/// How Kubernetes 1.38 begins a value that it may have compressed. The kind is inside.
+const COMPRESSED: &[u8] = b"\0k8s";
+/// The tag with which Kubernetes begins an object in CBOR.
+const CBOR: &[u8] = b"\xd9\xd9\xf7";
 const SECRET: &str = "Secret";
 const HIDDEN: &str = "(hidden)";
 
@@ -64,6 +68,7 @@ pub(super) fn describe(key: &[u8], value: &[u8]) -> Option<String> {
     match open_envelope(value) {
         Some((_, kind, _)) => Some(kind),
         None if value.starts_with(ENCRYPTED) => Some("encrypted".to_owned()),
+        None if value.starts_with(COMPRESSED) => Some("compressed".to_owned()),
         None => is_secret(key, value).then(|| SECRET.to_owned()),
     }
 }
@@ -75,7 +80,8 @@ fn open_envelope(value: &[u8]) -> Option<(String, String, Vec<u8>)> {
     Some((types.api_version?, types.kind?, envelope.raw?))
 }
 
-/// Whether a value is a Secret by its own word, or lies where API servers keep Secrets.
+/// Whether a value may be a Secret: by its own word, by the place where an API server keeps them, or because an API
+/// server has stored it in a form that does not show its kind.
 fn is_secret(key: &[u8], value: &[u8]) -> bool {
     #[derive(Deserialize)]
     struct Object<'a> {
@@ -84,6 +90,12 @@ fn is_secret(key: &[u8], value: &[u8]) -> bool {
     key.starts_with(b"/registry/secrets/")
         || match open_envelope(value) {
             Some((_, kind, _)) => kind == SECRET,
+            None if [COMPRESSED, ENVELOPE, CBOR]
+                .iter()
+                .any(|start| value.starts_with(start)) =>
+            {
+                true
+            }
             None => serde_json::from_slice(value).is_ok_and(|Object { kind }| kind == SECRET),
         }
 }
