@@ -256,7 +256,13 @@ impl Monitor {
         self.vitals.tick(driver, unique_ctx, now);
         let symptom = self.find_symptom(driver, now);
         let is_unconfirmed = self.vitals.unconfirmed_for(now) > self.election_timeout;
-        if symptom.is_some() || is_unconfirmed || self.episode.is_some() || self.has_space_alarm {
+        let may_hang = driver.node.raft.state == StateRole::Leader && driver.is_progress_in_doubt();
+        if symptom.is_some()
+            || may_hang
+            || is_unconfirmed
+            || self.episode.is_some()
+            || self.has_space_alarm
+        {
             self.asks_since.get_or_insert(now);
         } else {
             self.asks_since = None;

@@ -74,9 +74,12 @@ impl Driver {
         self.is_write_hung() && !self.stalls.is_leader_as_slow
     }
 
-    /// A leader whose disk holds up all commits confirms no read of an etcd, whose probes would succeed by that.
+    /// A leader whose disk holds up all commits confirms no read of an etcd, whose probes would succeed by that. An
+    /// etcd asks again after half an election timeout, so a shorter stall is not worth it.
     pub(crate) fn ignores_reads_of(&self, peer: u64) -> bool {
-        self.is_write_hung() && self.is_commit_hung() && self.stalls.etcd_peers.contains(&peer)
+        let stalls = &self.stalls;
+        stalls.write.ticks.min(stalls.commit.ticks) >= self.config.election_ticks / 2
+            && stalls.etcd_peers.contains(&peer)
     }
 
     fn is_hung(&self, stall: &Stall) -> bool {
