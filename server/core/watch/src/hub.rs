@@ -112,6 +112,7 @@ pub struct Hub {
     index: Index,
     /// Unsynced watchers, by the revision that they read next.
     unsynced: BTreeSet<(Revision, WatcherHandle)>,
+    turn: catch_up::Turn,
     /// The last ID that was given to a stream or a watcher.
     last_id: u64,
     /// The number of events sent since the start.
@@ -134,6 +135,7 @@ impl Hub {
             watchers: FxHashMap::default(),
             index: Index::default(),
             unsynced: BTreeSet::new(),
+            turn: catch_up::Turn::default(),
             last_id: 0,
             sent_event_count: 0,
             holds_compacted_ids: false,

@@ -789,3 +789,35 @@ fn memory_of_many_unread_streams_is_bounded() {
     world.put(&["k"], b"");
     assert_eq!(world.take_outlines(drained_stream).len(), 2);
 }
+
+#[test]
+fn watchers_at_old_revisions_hold_up_no_other() {
+    let mut world = World::new();
+    world.put(&["other"; 200], b"v");
+    world.put(&["a"], b"v");
+    let view = world.view();
+    let [neighbour, halfway, recent] = [(); 3].map(|()| world.hub.open_stream());
+    let from = |start_revision| WatchCreateRequest {
+        key: "a".into(),
+        start_revision,
+        ..WatchCreateRequest::default()
+    };
+
+    // The neighbour begins again before each piece, at both ends of history.
+    for (stream, start_revision, pieces) in [(recent, view.revision(), 2), (halfway, 100, 120)] {
+        world.hub.create(stream, &from(start_revision)).unwrap();
+        for _ in 0..pieces {
+            for start_revision in [2, view.revision()] {
+                world.hub.create(neighbour, &from(start_revision)).unwrap();
+            }
+            world.hub.catch_up(&view, 450).unwrap();
+            world.take(neighbour);
+        }
+        assert!(
+            world
+                .take(stream)
+                .iter()
+                .any(|response| !response.events.is_empty())
+        );
+    }
+}

@@ -21,6 +21,16 @@ const MAX_SHARED_COLLECTED_BYTES: usize = 256 << 10;
 /// Maximum bytes of one revision in one response; more is sent in fragments. See [`Hub::max_revision_bytes`].
 const MAX_REVISION_BYTES: usize = 64 << 20;
 
+/// Whose piece is read next. Pieces alternate between the watcher that is least behind, and a sweep through history
+/// that takes all others along. So a watcher that begins just after a list never waits for those that begin at old
+/// revisions, and none waits for more than one sweep.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Turn {
+    is_of_least_behind: bool,
+    /// Where the sweep goes on. `None` begins a new one.
+    sweep_from: Option<Revision>,
+}
+
 /// The history that unsynced watchers read to catch up.
 pub trait History {
     /// The newest revision in it.
@@ -154,8 +164,8 @@ impl Hub {
         self.next_to_catch_up().is_some()
     }
 
-    /// Reads one piece of history for the watchers that are furthest behind and whose streams are not full. Returns the
-    /// streams that have something to send.
+    /// Reads one piece of history for watchers whose streams are not full. Returns the streams that have something to
+    /// send.
     ///
     /// # Errors
     /// The store's errors.
@@ -168,6 +178,11 @@ impl Hub {
         let Some((from, _)) = self.next_to_catch_up() else {
             return Ok(Vec::new());
         };
+        let is_sweeping = !self.turn.is_of_least_behind;
+        self.turn.is_of_least_behind = is_sweeping;
+        if is_sweeping {
+            self.turn.sweep_from = None;
+        }
         let compacted = history.compact_revision();
         if from.main < compacted {
             self.cancel_compacted(compacted, &mut wake);
@@ -179,6 +194,9 @@ impl Hub {
         }
 
         let (piece, readers) = self.read_piece(history, from, max_bytes)?;
+        if is_sweeping && piece.next.main <= self.revision {
+            self.turn.sweep_from = Some(piece.next);
+        }
         let mut encoder = Encoder::new(&piece);
         for handle in readers {
             wake.extend(self.deliver_piece(handle, &mut encoder));
@@ -296,10 +314,15 @@ impl Hub {
         watcher.is_some_and(|watcher| self.has_capacity(watcher.stream, handle))
     }
 
-    /// The watcher that is furthest behind and whose stream is not full.
+    /// The watcher whose [`Turn`] it is, of those whose streams are not full.
     fn next_to_catch_up(&self) -> Option<(Revision, WatcherHandle)> {
-        let mut unsynced = self.unsynced.iter().copied();
-        unsynced.find(|(_, handle)| self.can_receive_more(*handle))
+        let can_receive = |(_, handle): &&(Revision, WatcherHandle)| self.can_receive_more(*handle);
+        if self.turn.is_of_least_behind {
+            return self.unsynced.iter().rfind(can_receive).copied();
+        }
+        let ahead = self.turn.sweep_from.into_iter();
+        let ahead = ahead.flat_map(|from| self.unsynced.range((from, WatcherHandle::MIN)..));
+        ahead.chain(&self.unsynced).find(can_receive).copied()
     }
 
     /// Records that an unsynced watcher has every event before `next`. It becomes synced if it has caught up with the
