@@ -11,6 +11,10 @@ use std::{
     time::Duration,
 };
 
+use aws_lc_rs::{
+    encoding::{AsDer, EcPrivateKeyRfc5915Der},
+    signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair},
+};
 use contract::clients::Client;
 use jiff::{SignedDuration, Timestamp};
 use pem::{EncodeConfig, LineEnding, Pem};
@@ -38,6 +42,21 @@ const CLIENT_RELOAD_TIME: SignedDuration = SignedDuration::from_mins(5);
 /// A private key in PEM form. Logs do not show it.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Key(pub String);
+
+impl Key {
+    /// The same key in the form of SEC 1, if it is one that the operator has generated.
+    pub fn to_sec1(&self) -> Option<Self> {
+        let pkcs8 = pem::parse(&self.0).ok()?;
+        let pair =
+            EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, pkcs8.contents()).ok()?;
+        let der: EcPrivateKeyRfc5915Der<'_> = pair.private_key().as_der().ok()?;
+        let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
+        Some(Self(pem::encode_config(
+            &Pem::new("EC PRIVATE KEY", der.as_ref()),
+            config,
+        )))
+    }
+}
 
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -176,12 +195,14 @@ pub struct Authority {
     pub since: Option<Timestamp>,
     /// The last rotation request that was handled.
     pub handled_request: Option<String>,
-    /// Whether the Secret lacks its [`Authority::signing_bundle`].
+    /// Whether the Secret lacks its [`Authority::signing_bundle`], or its [`SIGNING_KEY`].
     pub lacks_signing_bundle: bool,
 }
 
 /// The key of [`Authority::signing_bundle`] in the Secret of the client CA.
 pub const SIGNING_BUNDLE: &str = "bundle.crt";
+/// The signing key in that Secret once more, as [`Key::to_sec1`]. Kamaji before 26.7.5 cannot read PKCS#8.
+pub const SIGNING_KEY: &str = "ec.key";
 
 impl Authority {
     /// The trusted CAs with the signing one first. Kamaji signs with the first CA of the bundle that its tenants trust.

@@ -18,7 +18,9 @@ use planner::{
         DESIRED_HASH_ANNOTATION, ROTATE_CA, Side,
     },
     observed::Observed,
-    pki::{Authority, Certificate, Issuer, Key, Pair, SIGNING_BUNDLE, subject_alt_names},
+    pki::{
+        Authority, Certificate, Issuer, Key, Pair, SIGNING_BUNDLE, SIGNING_KEY, subject_alt_names,
+    },
     step::certificates::CertificateStep as Step,
 };
 use serde_json::{Map, Value, json};
@@ -60,6 +62,10 @@ fn secret_patch(files: &Files, obsolete_names: &[&str]) -> Value {
     let written = secret_data(files).into_iter();
     fields.extend(written.map(|(name, bytes)| (name, json!(bytes))));
     Value::Object(fields)
+}
+
+fn signing_key_file(issuer: &Issuer) -> Option<(String, String)> {
+    Some(file(SIGNING_KEY, issuer.key.to_sec1()?.0))
 }
 
 fn missing_key_error(side: Side) -> Error {
@@ -148,7 +154,10 @@ impl<E: Etcd> Executor<'_, E> {
                     .await
             }
             Step::WriteSigningBundle(authority, bundle) => {
-                let data = secret_data(&Files::from([file(SIGNING_BUNDLE, bundle)]));
+                let signer = observed.pki.client.iter().flat_map(|ca| &ca.current);
+                let mut files = Files::from([file(SIGNING_BUNDLE, bundle)]);
+                files.extend(signer.filter_map(signing_key_file));
+                let data = secret_data(&files);
                 let change = with_preconditions(authority, json!({ "data": data }));
                 self.merge::<Secret>(
                     "write the signing bundle",
@@ -392,6 +401,7 @@ fn files_after_switch(observed: &Observed, side: Side) -> Result<Files, Error> {
     // Its first CA must change together with the key.
     if side == Side::Client {
         files.extend([file(SIGNING_BUNDLE, next.certificate.pem() + &old_cas)]);
+        files.extend(signing_key_file(next));
     }
     if !old_cas.is_empty() {
         files.extend([file("old.crt", old_cas)]);

@@ -23,7 +23,8 @@ use crate::{
     },
     pki::{
         Authority, CaBundles, Certificate, ClientSecret, Issuer, Key, MemberCertificates,
-        OperatorSecret, Pair, Pki, Pod, PresentedCertificates, SIGNING_BUNDLE, TLS_BY_DEFAULT,
+        OperatorSecret, Pair, Pki, Pod, PresentedCertificates, SIGNING_BUNDLE, SIGNING_KEY,
+        TLS_BY_DEFAULT,
     },
 };
 
@@ -212,7 +213,10 @@ fn parse_authority(version: ObjectVersion, metadata: &ObjectMeta, data: &Data) -
     };
     authority.lacks_signing_bundle = authority
         .signing_bundle()
-        .is_some_and(|bundle| bundle != text(data, SIGNING_BUNDLE));
+        .is_some_and(|bundle| bundle != text(data, SIGNING_BUNDLE))
+        || (authority.current.as_ref())
+            .and_then(|issuer| issuer.key.to_sec1())
+            .is_some_and(|key| key.0 != text(data, SIGNING_KEY));
     authority
 }
 

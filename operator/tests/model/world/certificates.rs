@@ -344,6 +344,11 @@ impl World {
             if !first.is_empty() && !first.starts_with(&signer) {
                 self.record_violation("the bundle does not begin with the signing CA".to_owned());
             }
+            let [key, sec1] =
+                ["tls.key", "ec.key"].map(|file| planner::pki::Key(secret_file(&secret, file)));
+            if !first.is_empty() && key.to_sec1() != Some(sec1) {
+                self.record_violation("ec.key is not the signing key".to_owned());
+            }
             for file in ["tls.crt", "next.crt", "old.crt"] {
                 let names = certificate_names(&secret_file(&secret, file)).into_iter();
                 self.ca_history
