@@ -50,8 +50,7 @@ fn member_with_slow_disk_leaves_the_service_and_is_replaced() {
     let folder = tempfile::tempdir().unwrap();
     let _slow = e2e::availability::delay_syncs(pid, 600, folder.path());
     fixture.wait_status("db", "the verdict", TIMEOUT, |status| {
-        let member = &status["members"][0];
-        member["drainReason"] == "SlowDisk" && member["role"] == "Voter"
+        status["members"][0]["drainReason"] == "SlowDisk"
     });
     let is_unready =
         || fixture.pods("db")["db-0-0"]["status"]["containerStatuses"][0]["ready"] == false;

@@ -146,6 +146,7 @@ impl Fixture {
         self.wait_no_pods("db");
         self.run_doc_command("docs/troubleshooting/lost-quorum.md", "delete pvc", &[]);
 
+        self.install_plugin();
         self.run_doc_command("docs/troubleshooting/lost-quorum.md", "--dry-run", &[]);
         self.run_doc_command("docs/troubleshooting/lost-quorum.md", "-n prod --wait", &[]);
         let again =
