@@ -44,7 +44,7 @@ const ROLE_REFUSALS: [&str; 3] = ["not supported for learner", "standby", NO_COP
 /// Stands for a stream without any response. That is how `Observe` refuses, as in etcd.
 const ENDED: &str = "ended";
 
-/// A row of the table: who may call, and whether each kind of member serves the call.
+/// A row of the table: the permitted callers, and whether each kind of member serves the call.
 type Rule = (String, Vec<bool>);
 
 fn documented_rules() -> BTreeMap<String, Rule> {

@@ -7,7 +7,7 @@
 //!
 //! Start reading in `backend.rs`, then [`RouterConfig::router`] and `kv.rs`. `layer.rs` wraps every service, and
 //! `hot.rs` is the fast path for small KV calls. `interceptor.rs` adds limits and the audit stream.
-//! `methods.rs` says who may call what. `http_health.rs` serves `/health`, `/livez` and `/readyz`.
+//! `methods.rs` is the table of access. `http_health.rs` serves `/health`, `/livez` and `/readyz`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

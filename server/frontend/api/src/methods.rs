@@ -1,4 +1,5 @@
-//! The table of access: the routes of a client port, who may call each, and at which members. Also gRPC's status codes.
+//! The table of access: the routes of a client port, their permitted callers, and the members that serve them.
+//! Also gRPC's status codes.
 
 use self::{
     Callers::{Anyone, ByRequest, Root, User},
@@ -35,11 +36,11 @@ pub(crate) const UNARY: &str = "unary";
 const BIDI_STREAM: &str = "bidi_stream";
 const SERVER_STREAM: &str = "server_stream";
 
-/// Who may call a route while authentication is enabled.
+/// The permitted callers of a route while authentication is enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Callers {
     Anyone,
-    /// Whoever has a token or a certificate.
+    /// Any caller with a token or a certificate.
     User,
     /// A user with the role `root`.
     Root,
