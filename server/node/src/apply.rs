@@ -285,7 +285,11 @@ impl Applier {
         // The limiter may begin to count the bytes under a prefix at any time. Recording the growth after publishing
         // the state ensures that the count sees this batch, either in the state or as growth.
         if let Some(limiter) = shared.limiter() {
-            limiter.storage_usage().record(outcome.changes.growth());
+            let (usage, changes) = (limiter.storage_usage(), &outcome.changes);
+            usage.record(changes.growth());
+            if !changes.are_listed() {
+                usage.reset_if(|prefix| changes.may_have_unlisted_under(prefix));
+            }
         }
         shared
             .watches

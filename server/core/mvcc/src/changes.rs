@@ -9,6 +9,8 @@ use crate::{
     engine::{Family, Read},
     error::Error,
     event::{Event, EventKind, RevisionEvents, tombstone_bytes},
+    history::Selection,
+    reader::KeyRange,
     revision::Revision,
     store::View,
 };
@@ -18,6 +20,40 @@ use crate::{
 pub struct Changes {
     batch: Arc<WriteBatch>,
     changes: Vec<Change>,
+    /// The further changes of a batch that was written in parts.
+    unlisted: Option<Unlisted>,
+}
+
+/// Changes that are too many to list. The history has them.
+#[derive(Debug)]
+pub(crate) struct Unlisted {
+    first_revision: i64,
+    count: usize,
+    /// Their keys are from `lower` up to `upper`, which is excluded.
+    lower: Vec<u8>,
+    upper: Vec<u8>,
+}
+
+impl Unlisted {
+    pub fn from_revision(first_revision: i64) -> Self {
+        Self {
+            first_revision,
+            count: 0,
+            lower: Vec::new(),
+            upper: Vec::new(),
+        }
+    }
+
+    pub fn add(&mut self, key: &[u8]) {
+        if self.count == 0 || *key < *self.lower {
+            key.clone_into(&mut self.lower);
+        }
+        if *key >= *self.upper {
+            key.clone_into(&mut self.upper);
+            self.upper.push(0);
+        }
+        self.count += 1;
+    }
 }
 
 /// What one change adds to the store.
@@ -68,22 +104,26 @@ impl AsRef<[u8]> for BatchBytes {
 }
 
 impl Changes {
-    pub(crate) fn new(batch: Arc<WriteBatch>, changes: Vec<Change>) -> Self {
-        Self { batch, changes }
+    pub(crate) fn new(batch: Arc<WriteBatch>, changes: Vec<Change>, unlisted: Option<Unlisted>) -> Self {
+        Self { batch, changes, unlisted }
     }
 
     /// The number of changes.
     pub fn len(&self) -> usize {
-        self.changes.len()
+        self.changes.len() + self.unlisted.as_ref().map_or(0, |unlisted| unlisted.count)
     }
 
     /// Whether no key was changed.
     pub fn is_empty(&self) -> bool {
-        self.changes.is_empty()
+        self.len() == 0
     }
 
-    /// The bytes of the events' KeyValues, with or without their previous versions. It reads no rows.
+    /// The bytes of the events' KeyValues, with or without their previous versions. It reads no rows, so it is
+    /// `usize::MAX` unless the changes [are listed](Changes::are_listed).
     pub fn event_bytes(&self, with_previous: bool) -> usize {
+        if !self.are_listed() {
+            return usize::MAX;
+        }
         let bytes = |change: &Change| {
             let stored_bytes = match change.kind {
                 EventKind::Put { .. } => change.kv.len() as i64,
@@ -96,9 +136,31 @@ impl Changes {
         self.changes.iter().map(bytes).sum()
     }
 
-    /// Whether a key from `lower` up to `upper` was changed. This is a binary search.
+    /// Whether all changes are in memory. Those of a very large deletion are only in the history.
+    pub fn are_listed(&self) -> bool {
+        self.unlisted.is_none()
+    }
+
+    /// Whether a change that is not listed may be of a key with this prefix.
+    pub fn may_have_unlisted_under(&self, prefix: &[u8]) -> bool {
+        self.unlisted.as_ref().is_some_and(|unlisted| {
+            let keys = KeyRange {
+                lower: &unlisted.lower,
+                upper: Some(&unlisted.upper),
+                single: false,
+            };
+            keys.overlaps(prefix)
+        })
+    }
+
+    /// Whether a key from `lower` up to `upper` was changed. This is a binary search. Each key between two changes that
+    /// are not listed counts as changed.
     pub fn touches(&self, lower: &[u8], upper: Option<&[u8]>) -> bool {
-        self.batch.range(Family::Current, lower, upper).len() > 0
+        let overlaps = |unlisted: &Unlisted| {
+            *lower < *unlisted.upper && upper.is_none_or(|upper| *unlisted.lower < *upper)
+        };
+        self.unlisted.as_ref().is_some_and(overlaps)
+            || self.batch.range(Family::Current, lower, upper).len() > 0
     }
 
     /// The events. `view` is the state after the batch. Each event keeps the whole batch in memory. The previous
@@ -107,7 +169,9 @@ impl Changes {
     /// # Errors
     /// An engine error, or damage.
     pub fn events<S: Read>(&self, view: &View<S>) -> Result<Vec<RevisionEvents>, Error> {
-        self.read_events(&self.changes, view)
+        let mut events = self.read_events(&self.changes, view)?;
+        events.extend(self.read_unlisted(view, |_| true)?);
+        Ok(events)
     }
 
     /// Like [`Changes::events`], but only the events of one key.
@@ -123,15 +187,42 @@ impl Changes {
             .changes
             .iter()
             .filter(|change| self.batch.bytes_at(change.key) == key);
-        self.read_events(&changes.cloned().collect::<Vec<_>>(), view)
+        let mut events = self.read_events(&changes.cloned().collect::<Vec<_>>(), view)?;
+        events.extend(self.read_unlisted(view, |changed| changed == key)?);
+        Ok(events)
     }
 
-    /// The events without [`Event::prev`]. It reads no rows.
+    /// Reads the events of the wanted keys that are not listed from the history.
+    fn read_unlisted<S: Read>(
+        &self,
+        view: &View<S>,
+        is_wanted: impl Fn(&[u8]) -> bool,
+    ) -> Result<Vec<RevisionEvents>, Error> {
+        let Some(unlisted) = &self.unlisted else {
+            return Ok(Vec::new());
+        };
+        let from = Revision::start(unlisted.first_revision);
+        let piece = view.history(from, usize::MAX, |_, key| {
+            if is_wanted(key) {
+                Selection::EventWithPrevious
+            } else {
+                Selection::Skip
+            }
+        })?;
+        let revisions = piece.events.chunk_by(|(a, _), (b, _)| a.main == b.main);
+        let events = revisions.map(|events| RevisionEvents {
+            revision: events[0].0.main,
+            events: events.iter().map(|(_, event)| event.clone()).collect(),
+        });
+        Ok(events.collect())
+    }
+
+    /// The [listed](Changes::are_listed) events without [`Event::prev`]. It reads no rows.
     pub fn events_without_previous(&self) -> Vec<RevisionEvents> {
         self.to_events(&self.changes, |_| None)
     }
 
-    /// What each change adds to the store.
+    /// What each [listed](Changes::are_listed) change adds to the store.
     pub fn growth(&self) -> impl Iterator<Item = Growth<'_>> {
         self.changes.iter().map(|change| {
             let key = self.batch.bytes_at(change.key);

@@ -55,6 +55,7 @@ pub fn check<B: EngineFactory>(factory: &mut B) {
     for calls in 0..=script_length() {
         check_crash_leaves_a_prefix(factory, calls);
     }
+    check_crash_leaves_all_parts_or_none(factory);
     check_import_equals_its_source(factory);
 }
 
@@ -503,4 +504,44 @@ fn check_crash_leaves_a_prefix<B: EngineFactory>(factory: &mut B, calls: usize) 
         Some(&[9][..]),
         "a crash lost a flushed batch"
     );
+}
+
+/// Crashes after one and after two flushed parts of a batch, and after its last part. Each crash is followed by a
+/// further batch in parts.
+fn check_crash_leaves_all_parts_or_none<B: EngineFactory>(factory: &mut B) {
+    let mut engine = factory.open();
+    let mut expected = Model::new();
+    let mut numbers = 1..;
+    let mut next_batch = || script_batch(numbers.next().unwrap());
+
+    for (parts, is_finished) in [(1, false), (2, false), (2, true), (1, true), (1, false)] {
+        let whole = next_batch();
+        apply(&mut expected, &whole);
+        engine.write(whole).unwrap();
+        let marker = engine.get(Family::Meta, b"n").unwrap();
+
+        let mut visible = expected.clone();
+        for _ in 0..parts {
+            let part = Arc::new(next_batch());
+            apply(&mut visible, &part);
+            assert!(engine.write_part(&part).unwrap());
+            assert_eq!(contents(&engine.snapshot().unwrap()), visible);
+            engine.flush_all(true).unwrap();
+            assert_eq!(
+                engine.persisted(Family::Meta, b"n").unwrap(),
+                marker,
+                "persisted() promises a part"
+            );
+        }
+        if is_finished {
+            let last = next_batch();
+            apply(&mut visible, &last);
+            engine.write(last).unwrap();
+            engine.flush_all(true).unwrap();
+            expected = visible;
+        }
+
+        engine = factory.crash(engine);
+        assert_eq!(contents(&engine), expected, "a crash left a part of a batch");
+    }
 }

@@ -212,6 +212,12 @@ pub trait Engine: Read + Send + Sync + 'static {
     /// Applies the batch, atomically over all families.
     fn write(&self, batch: impl Into<Arc<WriteBatch>>) -> Result<(), EngineError>;
 
+    /// Applies a part of a batch that is too large for the memory. Further parts may follow, and the next
+    /// [`Engine::write`] is the last one. Snapshots see each part at once, but a crash leaves all parts or none.
+    ///
+    /// Returns false, and changes nothing, if the engine cannot promise that.
+    fn write_part(&self, part: &Arc<WriteBatch>) -> Result<bool, EngineError>;
+
     /// Makes what was written so far durable, all families together. With `wait` it returns when
     /// that is done, without it at once.
     fn flush_all(&self, wait: bool) -> Result<(), EngineError>;

@@ -122,6 +122,8 @@ struct State {
     durable: MemSnapshot,
     /// The batches since the last flush, in order. A crash may lose any number of them from the end.
     unflushed: Vec<Arc<WriteBatch>>,
+    /// Whether `latest` has parts of an unfinished batch, which no flush makes durable.
+    has_parts: bool,
 }
 
 /// An [`Engine`] that keeps everything in memory.
@@ -167,7 +169,7 @@ impl MemEngine {
             state: RwLock::new(State {
                 latest: durable.clone(),
                 durable,
-                unflushed: Vec::new(),
+                ..State::default()
             }),
         }
     }
@@ -202,14 +204,28 @@ impl Engine for MemEngine {
         let batch = batch.into();
         let mut state = self.state.write();
         state.latest.apply(&batch);
-        state.unflushed.push(batch);
+        if std::mem::take(&mut state.has_parts) {
+            state.durable = state.latest.clone();
+        } else {
+            state.unflushed.push(batch);
+        }
         Ok(())
+    }
+
+    fn write_part(&self, part: &Arc<WriteBatch>) -> Result<bool, EngineError> {
+        self.flush_all(true)?;
+        let mut state = self.state.write();
+        state.has_parts = true;
+        state.latest.apply(part);
+        Ok(true)
     }
 
     fn flush_all(&self, _wait: bool) -> Result<(), EngineError> {
         let mut state = self.state.write();
-        state.durable = state.latest.clone();
-        state.unflushed.clear();
+        if !state.has_parts {
+            state.durable = state.latest.clone();
+            state.unflushed.clear();
+        }
         Ok(())
     }
 

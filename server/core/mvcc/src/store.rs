@@ -24,7 +24,7 @@ use crate::{
     reader::{KeyRange, Reader, decode_row_key, max_keys_to_read},
     rows::{self, Counters},
     txn::BranchPath,
-    write::{Writer, first_lease_keys, lease_keys},
+    write::{Writer, first_lease_keys, visit_lease_keys},
 };
 
 /// Minimum number of keys for a prefetch. Fewer keys are looked up just as fast one by one.
@@ -32,6 +32,10 @@ const MIN_PREFETCHED: usize = 4;
 
 /// Up to this many keys count as few for [`View::visits_few_rows`].
 const FEW_KEYS: u64 = 512;
+
+/// When the deletions of one request take this much memory, they go to the engine as a part of their batch. That is
+/// about 30,000 short keys.
+const MAX_PART_BYTES: usize = 16 << 20;
 
 /// The revision store on an engine. One thread writes to it; readers use its views.
 #[derive(Debug)]
@@ -44,6 +48,8 @@ pub struct Store<E: Engine> {
     pub(crate) version_cache: VersionCache,
     /// Like `version_cache`, this cache is taken by a [`Writer`] and returned on commit.
     pub(crate) bucket_keys: BucketKeys,
+    /// [`MAX_PART_BYTES`], unless a test lowers it.
+    pub(crate) max_part_bytes: usize,
 }
 
 /// The store as it was after a batch. It never changes; a clone is cheap and any thread may read.
@@ -101,6 +107,7 @@ impl<E: Engine> Store<E> {
             compactions: Compactions::resume(finished, scheduled),
             version_cache: VersionCache::default(),
             bucket_keys: BucketKeys::default(),
+            max_part_bytes: MAX_PART_BYTES,
         })
     }
 
@@ -326,7 +333,21 @@ impl<S: Read> View<S> {
     /// # Errors
     /// An engine error.
     pub fn lease_keys(&self, lease: i64) -> Result<Vec<Bytes>, Error> {
-        lease_keys(&self.snapshot, lease)
+        self.lease_keys_within(lease, ReadBudget::default())
+    }
+
+    /// Like [`View::lease_keys`], within a budget.
+    ///
+    /// # Errors
+    /// [`Error::TooLong`], or an engine error.
+    pub fn lease_keys_within(&self, lease: i64, budget: ReadBudget) -> Result<Vec<Bytes>, Error> {
+        let mut keys = Vec::new();
+        visit_lease_keys(&self.snapshot, lease, b"", |key| {
+            budget.spend(key.len() + size_of::<Bytes>())?;
+            keys.push(Bytes::copy_from_slice(key));
+            Ok(true)
+        })?;
+        Ok(keys)
     }
 
     /// The first key from `from` on that is attached to a lease.

@@ -336,6 +336,8 @@ impl Model {
 struct Harness {
     engine: Arc<MemEngine>,
     store: Store<MemEngine>,
+    max_part_bytes: usize,
+    batches_in_parts: usize,
     model: Model,
     events: Vec<RevisionEvents>,
     rng: StdRng,
@@ -346,6 +348,8 @@ impl Harness {
         let engine = Arc::new(MemEngine::default());
         Self {
             store: Store::open(engine.clone()).unwrap(),
+            max_part_bytes: usize::MAX,
+            batches_in_parts: 0,
             engine,
             model: Model::new(),
             events: Vec::new(),
@@ -591,6 +595,7 @@ impl Harness {
             Store::open(Arc::new(MemEngine::default())).unwrap(),
         );
         let mut size = store.view().live_size(b"", None).unwrap();
+        store.max_part_bytes = self.max_part_bytes;
 
         // A prefetch must do no harm, whether or not the batch then writes these keys.
         let guessed: Vec<_> = (0..self.rng.random_range(0..10))
@@ -621,6 +626,10 @@ impl Harness {
         for growth in committed.changes.growth() {
             size.stored_bytes += growth.stored_bytes;
             size.deletion_bytes += growth.deletion_bytes;
+        }
+        if !committed.changes.are_listed() {
+            self.batches_in_parts += 1;
+            size = committed.view.live_size(b"", None).unwrap();
         }
         assert_eq!(committed.view.live_size(b"", None), Ok(size));
         assert_eq!(size.stored_bytes, bytes_after as i64);
@@ -1434,9 +1443,14 @@ fn sweep_skips_versions_unless_repeated() {
 
 #[test]
 fn store_matches_the_model() {
+    let mut batches_in_parts = 0;
     // Seed 533 is a regression case, in which a transaction put one key twice.
     for seed in (0..60).chain([533]) {
         let mut harness = Harness::new(seed);
+        // Every third seed writes a deletion of one or a few keys in parts.
+        if seed % 3 == 1 {
+            harness.max_part_bytes = 1 + 30 * seed as usize;
+        }
         for _ in 0..60 {
             match harness.rng.random_range(0..24) {
                 0..14 => harness.apply_random_batch(),
@@ -1452,7 +1466,9 @@ fn store_matches_the_model() {
             }
         }
         harness.finish_compaction();
+        batches_in_parts += harness.batches_in_parts;
     }
+    assert!(batches_in_parts > 50, "{batches_in_parts}");
 }
 
 fn put_key_k(writer: &mut Writer<'_, MemEngine>, value: &'static str) {

@@ -16,7 +16,7 @@ use crate::{
     batch::Span,
     bucket_keys::BucketKeys,
     change_index::{ChangeIndex, IndexedChange},
-    changes::{Change, Changes, Previous},
+    changes::{Change, Changes, Previous, Unlisted},
     compaction::CompactionHash,
     counts::Counts,
     engine::{Engine, Family, Read},
@@ -41,7 +41,7 @@ const BATCH_OVERHEAD_BYTES: usize = 128;
 const MAX_PREVIOUS_BYTES: usize = if cfg!(test) { 100 } else { 4 << 20 };
 
 /// A batch being made. Its reads see its own writes; dropped without [`Writer::commit`] it leaves
-/// nothing behind.
+/// nothing behind. Only if it [is in parts](Writer::is_in_parts), the engine must then be opened again.
 pub struct Writer<'a, E: Engine> {
     store: &'a mut Store<E>,
     overlay: Overlay,
@@ -56,12 +56,29 @@ pub struct Writer<'a, E: Engine> {
     changes: Vec<Change>,
     /// The index in `changes` of the current request's first change. The changes of a request share one main revision.
     request_start: usize,
+    /// The number of changes that the current request has made.
+    request_change_count: usize,
+    /// The memory of the batch when the current request or the current part began.
+    part_start_bytes: usize,
+    max_part_bytes: usize,
+    /// Set once a part of the batch is in the engine.
+    parts: Option<Parts<E::Snapshot>>,
     /// The bytes that responses may still hold. `None` means that the budget is used up, and nothing is read for them.
     response_budget: Option<usize>,
     /// Bytes of rows that all responses hold.
     response_bytes: usize,
     /// Bytes of superseded versions that `changes` holds.
     previous_bytes: usize,
+}
+
+/// The parts of a large batch that are in the engine already.
+struct Parts<S> {
+    /// The rows with those parts. No reader sees them before the commit.
+    rows: S,
+    /// The first part, with the bytes of the changes of earlier requests.
+    first: Arc<WriteBatch>,
+    /// The changes from the request that began the parts on. Listing them would take memory for each.
+    unlisted: Unlisted,
 }
 
 /// What a batch did.
@@ -92,6 +109,10 @@ impl<'a, E: Engine> Writer<'a, E> {
             bucket_keys,
             changes: Vec::new(),
             request_start: 0,
+            request_change_count: 0,
+            part_start_bytes: 0,
+            max_part_bytes: store.max_part_bytes,
+            parts: None,
             response_budget: Some(usize::MAX),
             response_bytes: 0,
             previous_bytes: 0,
@@ -105,6 +126,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         let bytes = bytes + requests * PUT_OVERHEAD_BYTES + BATCH_OVERHEAD_BYTES;
         self.overlay.batch.reserve(bytes, requests);
         self.changes.reserve(requests);
+        self.part_start_bytes = self.overlay.batch.memory_bytes();
     }
 
     /// Limits the bytes of rows that the following responses may hold together. With `None` no row is read for them.
@@ -121,6 +143,11 @@ impl<'a, E: Engine> Writer<'a, E> {
     /// The bytes of the rows that the batch and its responses have so far.
     pub fn row_bytes(&self) -> usize {
         self.overlay.batch.bytes().len() + self.response_bytes
+    }
+
+    /// Whether a request has deleted so many keys that the batch goes to the engine in parts.
+    pub fn is_in_parts(&self) -> bool {
+        self.parts.is_some()
     }
 
     /// The revision of the last change.
@@ -140,14 +167,14 @@ impl<'a, E: Engine> Writer<'a, E> {
 
     fn rows(&self) -> Overlaid<'_, E::Snapshot> {
         Overlaid {
-            base: self.store.view_ref().snapshot(),
+            base: stored_rows(self.store, &self.parts),
             overlay: &self.overlay,
         }
     }
 
     /// The revision that the current request sees. After its first change, that is the revision that it creates.
     fn visible_revision(&self) -> i64 {
-        self.counters.revision + i64::from(!self.request_changes().is_empty())
+        self.counters.revision + i64::from(self.request_change_count > 0)
     }
 
     fn request_changes(&self) -> &[Change] {
@@ -317,13 +344,20 @@ impl<'a, E: Engine> Writer<'a, E> {
         lease: i64,
         mut on_deleted: impl FnMut(&[u8]),
     ) -> Result<usize, Error> {
-        let keys = lease_keys(&self.rows(), lease)?;
-        for key in &keys {
-            self.delete_single_key(key)?;
-            on_deleted(key);
+        let mut next_page = Some(Vec::new());
+        while let Some(from) = next_page {
+            let mut page = Page::new(self.max_part_bytes);
+            visit_lease_keys(&self.rows(), lease, &from, |key| Ok(page.add(key, ())))?;
+            for (key, ()) in &page.keys {
+                self.delete_single_key(key)?;
+                self.write_part_if_full()?;
+                on_deleted(key);
+            }
+            next_page = page.next;
         }
+        let count = self.request_change_count;
         self.finish_request();
-        Ok(keys.len())
+        Ok(count)
     }
 
     /// The first key from `from` on that is attached to a lease.
@@ -396,7 +430,10 @@ impl<'a, E: Engine> Writer<'a, E> {
             failpoint::COMPACT_AFTER_COMMIT_SCHEDULED.hit();
         }
 
-        let changes = Changes::new(batch, self.changes);
+        let changes = match self.parts {
+            Some(parts) => Changes::new(parts.first, self.changes, Some(parts.unlisted)),
+            None => Changes::new(batch, self.changes, None),
+        };
         let compaction_hash = self.store.publish(
             self.counts,
             self.change_index,
@@ -415,6 +452,42 @@ impl<'a, E: Engine> Writer<'a, E> {
     fn finish_request(&mut self) {
         self.counters.revision = self.visible_revision();
         self.request_start = self.changes.len();
+        self.request_change_count = 0;
+        self.part_start_bytes = self.overlay.batch.memory_bytes();
+    }
+
+    /// Passes the rows so far to the engine, if the current request has added too many to keep them in memory.
+    fn write_part_if_full(&mut self) -> Result<(), Error> {
+        let bytes = self.overlay.batch.memory_bytes();
+        if bytes - self.part_start_bytes < self.max_part_bytes {
+            return Ok(());
+        }
+        let part = Arc::new(std::mem::take(&mut self.overlay).batch);
+        if !self.store.engine().write_part(&part)? {
+            // The entry is committed, so it is applied with the memory that it takes.
+            self.overlay.batch = Arc::unwrap_or_clone(part);
+            self.part_start_bytes = 0;
+            self.max_part_bytes = usize::MAX;
+            return Ok(());
+        }
+
+        self.part_start_bytes = 0;
+        let rows = self.store.engine().snapshot()?;
+        if let Some(parts) = &mut self.parts {
+            parts.rows = rows;
+            return Ok(());
+        }
+        let mut unlisted = Unlisted::from_revision(self.counters.revision + 1);
+        for change in self.changes.split_off(self.request_start) {
+            unlisted.add(part.bytes_at(change.key));
+        }
+        self.changes.shrink_to_fit();
+        self.parts = Some(Parts {
+            rows,
+            first: part,
+            unlisted,
+        });
+        Ok(())
     }
 
     /// Applies a put without finishing the request, so that a transaction can go on in the same revision.
@@ -480,27 +553,33 @@ impl<'a, E: Engine> Writer<'a, E> {
             Vec::new()
         };
 
-        let changes_before = self.changes.len();
+        let changes_before = self.request_change_count;
         if keys.single {
             self.delete_single_key(&request.key)?;
         } else {
-            for (key, info) in self.newest_versions(keys)? {
-                let encoded = None;
-                self.write_tombstone(&key, OldVersion { info, encoded })?;
+            let mut next_page = Some(keys.lower.to_vec());
+            while let Some(lower) = &next_page {
+                let page = self.newest_versions(KeyRange { lower, ..keys })?;
+                for (key, info) in page.keys {
+                    let encoded = None;
+                    self.write_tombstone(&key, OldVersion { info, encoded })?;
+                    self.write_part_if_full()?;
+                }
+                next_page = page.next;
             }
         }
         Ok(DeleteRangeResponse {
             header: Some(header(self.visible_revision())),
-            deleted: (self.changes.len() - changes_before) as i64,
+            deleted: (self.request_change_count - changes_before) as i64,
             prev_kvs,
         })
     }
 
-    /// The keys of a range with their newest versions. It keeps no value: a range may be larger than the memory.
-    fn newest_versions(&self, keys: KeyRange<'_>) -> Result<Vec<(Vec<u8>, VersionInfo)>, Error> {
+    /// The first keys of a range with their newest versions. It keeps no value.
+    fn newest_versions(&self, keys: KeyRange<'_>) -> Result<Page<VersionInfo>, Error> {
         let rows = self.rows();
         let reader = self.reader(&rows);
-        let mut found = Vec::new();
+        let mut found = Page::new(self.max_part_bytes);
         reader.visit_current(keys, |current| {
             let key = &current.kv.key[..];
             let length = match self.version_cache.get(key).flatten() {
@@ -508,8 +587,7 @@ impl<'a, E: Engine> Writer<'a, E> {
                 None => reader.encoded_key_value(&current)?.len(),
             };
             let newest = VersionInfo::of(current.revision, &KeyValueRef::of(&current.kv), length);
-            found.push((key.into(), newest));
-            Ok(true)
+            Ok(found.add(key, newest))
         })?;
         Ok(found)
     }
@@ -550,7 +628,7 @@ impl<'a, E: Engine> Writer<'a, E> {
     fn next_revision(&self) -> Revision {
         Revision {
             main: self.counters.revision + 1,
-            sub: self.request_changes().len() as i64,
+            sub: self.request_change_count as i64,
         }
     }
 
@@ -601,7 +679,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         self.write_change(revision, is_tombstone, key, encoded, old_info)?;
         let create = old_info.is_none();
         if create {
-            let base = self.store.view_ref().snapshot();
+            let base = stored_rows(self.store, &self.parts);
             self.counts
                 .record_creation(base, &mut self.overlay, &mut self.bucket_keys, key)?;
         }
@@ -703,6 +781,12 @@ impl<'a, E: Engine> Writer<'a, E> {
 
     /// Records a change for watchers. The event's `prev_kv` is the version from before the whole request.
     fn record_change(&mut self, kind: EventKind, key: Span, kv: Span, old: Option<OldVersion>) {
+        let revision = self.next_revision();
+        self.request_change_count += 1;
+        if let Some(parts) = &mut self.parts {
+            return parts.unlisted.add(self.overlay.batch.bytes_at(key));
+        }
+
         let length = match kind {
             EventKind::Put { .. } => kv.range().len(),
             EventKind::Delete => 0,
@@ -728,7 +812,7 @@ impl<'a, E: Engine> Writer<'a, E> {
         });
 
         self.changes.push(Change {
-            revision: self.next_revision(),
+            revision,
             kind,
             key,
             kv,
@@ -745,18 +829,69 @@ struct OldVersion {
     encoded: Option<Bytes>,
 }
 
-/// The keys attached to a lease, in order.
-pub(crate) fn lease_keys<R: Read>(rows: &R, lease: i64) -> Result<Vec<Bytes>, Error> {
-    first_lease_keys(rows, lease, b"", usize::MAX)
+/// The rows below the changes that a batch has in memory.
+fn stored_rows<'a, E: Engine>(
+    store: &'a Store<E>,
+    parts: &'a Option<Parts<E::Snapshot>>,
+) -> &'a E::Snapshot {
+    parts
+        .as_ref()
+        .map_or(store.view_ref().snapshot(), |parts| &parts.rows)
 }
 
-/// Up to `limit` of the keys attached to a lease, in order, from the key `from` on.
+/// The next keys to delete, each with a `T`. All keys of a range or a lease may be more than the memory holds.
+struct Page<T> {
+    keys: Vec<(Vec<u8>, T)>,
+    free_bytes: usize,
+    /// The first key of the next page, if there is one.
+    next: Option<Vec<u8>>,
+}
+
+impl<T> Page<T> {
+    fn new(bytes: usize) -> Self {
+        Self {
+            keys: Vec::new(),
+            free_bytes: bytes,
+            next: None,
+        }
+    }
+
+    /// Adds a key. Returns false if it begins the next page instead.
+    fn add(&mut self, key: &[u8], details: T) -> bool {
+        if self.free_bytes == 0 {
+            self.next = Some(key.to_vec());
+            return false;
+        }
+        // The vector may have twice the capacity that it uses.
+        let bytes = key.len() + 2 * size_of::<(Vec<u8>, T)>();
+        self.free_bytes = self.free_bytes.saturating_sub(bytes);
+        self.keys.push((key.to_vec(), details));
+        true
+    }
+}
+
+/// Up to `limit` of the keys attached to a lease, in order, from the key `from` on. `limit` is at least 1.
 pub(crate) fn first_lease_keys<R: Read>(
     rows: &R,
     lease: i64,
     from: &[u8],
     limit: usize,
 ) -> Result<Vec<Bytes>, Error> {
+    let mut keys = Vec::new();
+    visit_lease_keys(rows, lease, from, |key| {
+        keys.push(Bytes::copy_from_slice(key));
+        Ok(keys.len() < limit)
+    })?;
+    Ok(keys)
+}
+
+/// Passes `visit` the keys attached to a lease, in order, from the key `from` on, until it returns false.
+pub(crate) fn visit_lease_keys<R: Read>(
+    rows: &R,
+    lease: i64,
+    from: &[u8],
+    mut visit: impl FnMut(&[u8]) -> Result<bool, Error>,
+) -> Result<(), Error> {
     let lower = rows::lease_key(lease);
     // The scan ends at the next lease ID. Row keys sort as unsigned numbers, so the ID -1 has no next one.
     let next_lease = u64::from_be_bytes(lease.to_be_bytes())
@@ -768,12 +903,10 @@ pub(crate) fn first_lease_keys<R: Read>(
         &rows::lease_attachment_key(lease, from),
         upper,
     )?;
-    let mut keys = Vec::new();
-    while cursor.is_valid() && keys.len() < limit {
-        keys.push(Bytes::copy_from_slice(&cursor.key()[lower.len()..]));
+    while cursor.is_valid() && visit(&cursor.key()[lower.len()..])? {
         cursor.next()?;
     }
-    Ok(keys)
+    Ok(())
 }
 
 fn header(revision: i64) -> ResponseHeader {

@@ -354,7 +354,7 @@ impl<E: Engine> Machine<E> {
             }
             apply_entry(&mut batch, entry, position.index)?;
             batch.next_state.applied = position;
-            if batch.writer.row_bytes() >= MAX_BATCH_BYTES {
+            if batch.writer.row_bytes() >= MAX_BATCH_BYTES || batch.writer.is_in_parts() {
                 break;
             }
         }

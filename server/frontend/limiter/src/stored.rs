@@ -292,9 +292,13 @@ impl StorageUsage {
 
     /// Discards all counts, so that the prefixes are scanned again. Call it after a snapshot has replaced the keys.
     pub fn reset(&self) {
+        self.reset_if(|_| true);
+    }
+
+    /// Discards the counts of some prefixes. They must include all prefixes around them.
+    pub fn reset_if(&self, is_unknown: impl Fn(&[u8]) -> bool) {
         let mut state = self.state.lock();
-        state.deletion_bytes = 0;
-        for tally in state.tallies.values_mut() {
+        for (_, tally) in state.tallies.iter_mut().filter(|(prefix, _)| is_unknown(prefix)) {
             *tally = Tally {
                 // Running writes still hold their reservations, and release them later.
                 reserved: tally.reserved,
@@ -302,6 +306,7 @@ impl StorageUsage {
                 ..Tally::default()
             };
         }
+        state.deletion_bytes = state.tallies.values().map(|tally| tally.own_deletion_bytes).sum();
         self.scan_needed.notify_one();
     }
 

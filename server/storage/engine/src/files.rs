@@ -120,11 +120,30 @@ impl RocksEngine {
     /// # Errors
     /// I/O errors; some file systems have no hard links.
     pub fn checkpoint(&self) -> Result<Checkpoint, OpenError> {
+        let fallback = self.parts.fallback.lock();
+        let Some(fallback) = &*fallback else {
+            return self.create_checkpoint();
+        };
+        // The database has parts of an unfinished batch.
+        let checkpoint = Checkpoint {
+            folder: self.name_checkpoint()?,
+        };
+        layout::create_private_folder(&checkpoint.folder)?;
+        link_files(&fallback.path, &checkpoint.folder)?;
+        Ok(checkpoint)
+    }
+
+    /// The path for a new checkpoint. Its parent exists.
+    fn name_checkpoint(&self) -> Result<PathBuf, OpenError> {
         static NEXT_CHECKPOINT_NUMBER: AtomicU64 = AtomicU64::new(0);
         let database = self.path();
         let checkpoints = database.parent().unwrap_or(database).join(CHECKPOINTS);
         layout::create_private_folder(&checkpoints)?;
-        let folder = checkpoints.join(NEXT_CHECKPOINT_NUMBER.fetch_add(1, Relaxed).to_string());
+        Ok(checkpoints.join(NEXT_CHECKPOINT_NUMBER.fetch_add(1, Relaxed).to_string()))
+    }
+
+    pub(crate) fn create_checkpoint(&self) -> Result<Checkpoint, OpenError> {
+        let folder = self.name_checkpoint()?;
         self.flush_all(true)?;
         let created = checkpoint::Checkpoint::new(self.db()).and_then(|checkpoint| {
             // The log size `u64::MAX` keeps RocksDB from flushing by itself: only `flush` covers all families.
@@ -158,17 +177,21 @@ impl RocksEngine {
         options: &Options,
     ) -> Result<Self, OpenError> {
         let database = layout::create_unused_database(folder, index)?;
-        for entry in fs::read_dir(checkpoint_folder).map_err(io_error("list", checkpoint_folder))? {
-            let path = entry.map_err(io_error("list", checkpoint_folder))?.path();
-            let name = path.file_name().and_then(|name| name.to_str());
-            if let Some(name) = name.filter(|name| *name == CURRENT || is_checkpoint_file(name)) {
-                let target = database.join(name);
-                link_or_copy(&path, &target).map_err(io_error("link or copy", &path))?;
-            }
-        }
-        layout::sync_folder(&database)?;
+        link_files(checkpoint_folder, &database)?;
         Self::open_built(database, options)
     }
+}
+
+/// Durably gives the folder `to` the files of a checkpoint.
+pub(crate) fn link_files(checkpoint_folder: &Path, to: &Path) -> Result<(), OpenError> {
+    for entry in fs::read_dir(checkpoint_folder).map_err(io_error("list", checkpoint_folder))? {
+        let path = entry.map_err(io_error("list", checkpoint_folder))?.path();
+        let name = path.file_name().and_then(|name| name.to_str());
+        if let Some(name) = name.filter(|name| *name == CURRENT || is_checkpoint_file(name)) {
+            link_or_copy(&path, &to.join(name)).map_err(io_error("link or copy", &path))?;
+        }
+    }
+    layout::sync_folder(to)
 }
 
 /// Hard-links a file that is already durable. Copies it if RocksDB may change it, or if hard links are unsupported.

@@ -311,6 +311,12 @@ pub(crate) fn remove_unused(folder: &Path) -> Result<(), OpenError> {
     Ok(())
 }
 
+/// Whether the pointer names this database.
+pub(crate) fn is_in_use(database: &Path) -> Result<bool, OpenError> {
+    let used = database.parent().map(current_database).transpose()?;
+    Ok(used.flatten().is_some_and(|used| used == database))
+}
+
 /// The databases that are not in use. Empty if no database is in use.
 fn list_unused(folder: &Path) -> Result<Vec<PathBuf>, OpenError> {
     let Some(used) = current_database(folder)? else {

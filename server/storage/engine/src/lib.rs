@@ -23,7 +23,7 @@
 //! Start reading in `rocks.rs`. `queue.rs` follows a batch into RocksDB, and `backlog.rs` slows writes down.
 //! `layout.rs` manages the folder, `manifest.rs` repairs it after a power cut, `files.rs` makes the checkpoints that
 //! move an engine to another member, and `trash.rs` deletes files. `gaps.rs` keeps deleted rows from slowing scans
-//! down, and the test in `cost.rs` checks how much work each kind of request causes.
+//! down, and `parts.rs` writes a batch that is larger than the memory. The test in `cost.rs` checks how much work each kind of request causes.
 
 mod backlog;
 #[cfg(test)]
@@ -36,6 +36,7 @@ mod gaps;
 mod layout;
 mod manifest;
 mod options;
+mod parts;
 mod queue;
 mod rocks;
 mod snapshot;

@@ -26,6 +26,7 @@ use crate::{
     layout::{self, OpenError},
     manifest,
     options::{Options, database_options},
+    parts::Parts,
     queue::Queue,
     snapshot::{RocksSnapshot, get, multi_get, scan},
     trash,
@@ -33,7 +34,7 @@ use crate::{
 };
 
 /// The file that RocksDB locks in the folder of a database.
-const LOCK: &str = "LOCK";
+pub(crate) const LOCK: &str = "LOCK";
 /// What to do about a file that is damaged.
 const DAMAGE_ADVICE: &str = "A file of this member's engine is damaged, so the member exits rather than \
                        serve wrong data. Check its disk; remove the member from the cluster, delete \
@@ -63,6 +64,7 @@ pub struct RocksEngine {
     /// Merges the tombstones and old rows of family `cur` away.
     merger: Worker,
     queue: Arc<Queue>,
+    pub(crate) parts: Parts,
     /// The total time spent writing batches, in nanoseconds.
     write_nanos: AtomicU64,
 }
@@ -125,6 +127,7 @@ impl RocksEngine {
             flusher: Worker::new("engine-flush", move || flush(&to_flush)),
             merger: Worker::new("engine-merge", move || merge(&to_merge, &[Family::Current])),
             queue,
+            parts: Parts::default(),
             write_nanos: AtomicU64::new(0),
         }
     }
@@ -355,6 +358,17 @@ impl RocksEngine {
         count.ok().flatten().unwrap_or_default()
     }
 
+    fn push(&self, batch: Arc<WriteBatch>) -> Result<(), EngineError> {
+        let began = Instant::now();
+        let is_drain_due = self.queue.push(batch)?;
+        let took = u64::try_from(began.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        self.write_nanos.fetch_add(took, Relaxed);
+        if is_drain_due {
+            self.drainer.request()?;
+        }
+        Ok(())
+    }
+
     fn sum_property(&self, property: &str) -> u64 {
         family_properties(self.db(), property)
             .map(|(_, value)| value)
@@ -478,14 +492,16 @@ impl Engine for RocksEngine {
     }
 
     fn write(&self, batch: impl Into<Arc<WriteBatch>>) -> Result<(), EngineError> {
-        let began = Instant::now();
-        let is_drain_due = self.queue.push(batch.into())?;
-        let took = u64::try_from(began.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        self.write_nanos.fetch_add(took, Relaxed);
-        if is_drain_due {
-            self.drainer.request()?;
+        self.push(batch.into())?;
+        self.finish_parts()
+    }
+
+    fn write_part(&self, part: &Arc<WriteBatch>) -> Result<bool, EngineError> {
+        let is_possible = self.begin_part()?;
+        if is_possible {
+            self.push(Arc::clone(part))?;
         }
-        Ok(())
+        Ok(is_possible)
     }
 
     fn flush_all(&self, wait: bool) -> Result<(), EngineError> {
@@ -497,9 +513,16 @@ impl Engine for RocksEngine {
     }
 
     fn persisted(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        let rows_before_parts = || self.parts.rows_before.lock().clone();
+        let was_in_parts = rows_before_parts();
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::Persisted);
-        get(self.db(), family, key, &options)
+        let row = get(self.db(), family, key, &options)?;
+        // The read may wait for the disk, so it holds no lock that writes need. Parts may have begun meanwhile.
+        match was_in_parts.or_else(rows_before_parts) {
+            Some(rows) => rows.get(family, key),
+            None => Ok(row),
+        }
     }
 
     fn unflushed_bytes(&self) -> u64 {

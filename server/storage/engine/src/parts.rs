@@ -1,0 +1,154 @@
+//! A batch that is written in parts, because it is too large for the memory.
+//!
+//! RocksDB flushes the parts like any other rows. So before the first one, the database's files are linked into a
+//! second database, the *fallback*, and the pointer `CURRENT` names that until the last part is durable. After a crash
+//! in between, any release of Cairn opens the state from before the batch, and the raft log replays it.
+
+use std::{fs::File, path::PathBuf};
+
+use mvcc::{Engine, EngineError};
+use parking_lot::Mutex;
+use rustix::fs::{FlockOperation, fcntl_lock};
+
+use crate::{
+    RocksEngine, RocksSnapshot,
+    fault::fault_of_message,
+    files::link_files,
+    layout::{self, OpenError, io_error},
+    rocks::LOCK,
+};
+
+/// Databases are named by raft index, and no log reaches these. After a crash one of them is the database in use.
+const FALLBACK_INDEXES: [u64; 2] = [1 << 63 | 1, 1 << 63 | 2];
+
+/// The state of the batch that is being written in parts, if there is one.
+#[derive(Default)]
+pub(crate) struct Parts {
+    /// The rows from before the first part, which are what a crash would leave. This lock is held only briefly.
+    pub rows_before: Mutex<Option<RocksSnapshot>>,
+    /// Locked while a checkpoint is made, so that none gets a part.
+    pub fallback: Mutex<Option<Fallback>>,
+}
+
+/// The database that a start would open.
+pub(crate) struct Fallback {
+    pub path: PathBuf,
+    /// Keeps other processes from opening it, as RocksDB does for an open database.
+    _lock: File,
+}
+
+impl RocksEngine {
+    /// Prepares for a part. Returns false if no fallback can be made, as on a file system without hard links.
+    pub(crate) fn begin_part(&self) -> Result<bool, EngineError> {
+        let mut fallback = self.parts.fallback.lock();
+        if self.parts.rows_before.lock().is_some() {
+            return Ok(true);
+        }
+        self.flush_all(true)?;
+
+        // A database that is still being built needs no fallback: a crash discards it.
+        if layout::is_in_use(self.path()).map_err(to_engine_error)? {
+            let Ok(created) = self.create_fallback() else {
+                return Ok(false);
+            };
+            layout::switch_to(&created.path).map_err(to_engine_error)?;
+            *fallback = Some(created);
+        }
+        *self.parts.rows_before.lock() = Some(self.snapshot()?);
+        Ok(true)
+    }
+
+    fn create_fallback(&self) -> Result<Fallback, OpenError> {
+        let checkpoint = self.create_checkpoint()?;
+        let folder = self.path().parent().unwrap_or(self.path());
+        let [first, second] = FALLBACK_INDEXES;
+        let path = match layout::create_unused_database(folder, first) {
+            Err(OpenError::InUse { .. }) => layout::create_unused_database(folder, second),
+            created => created,
+        }?;
+
+        let lock_path = path.join(LOCK);
+        let lock = File::create(&lock_path).and_then(|file| {
+            fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive)?;
+            Ok(file)
+        });
+        let lock = lock
+            .map_err(io_error("lock", &lock_path))
+            .and_then(|lock| link_files(checkpoint.folder(), &path).map(|()| lock))
+            .inspect_err(|_| layout::discard(&path))?;
+        Ok(Fallback { path, _lock: lock })
+    }
+
+    /// If the last write has completed a batch in parts, makes it durable, and this database the one in use again.
+    pub(crate) fn finish_parts(&self) -> Result<(), EngineError> {
+        if self.parts.rows_before.lock().is_none() {
+            return Ok(());
+        }
+        let mut fallback = self.parts.fallback.lock();
+        self.flush_all(true)?;
+        if let Some(Fallback { path, .. }) = &*fallback {
+            // A third database may have replaced this one meanwhile.
+            if layout::is_in_use(path).map_err(to_engine_error)? {
+                layout::switch_to(self.path()).map_err(to_engine_error)?;
+            }
+            layout::discard(path);
+        }
+        *fallback = None;
+        *self.parts.rows_before.lock() = None;
+        Ok(())
+    }
+}
+
+fn to_engine_error(error: OpenError) -> EngineError {
+    EngineError {
+        fault: fault_of_message(&error.to_string()),
+        ..EngineError::new("write a large batch", error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::{fs, sync::Arc};
+
+    use mvcc::{Family, Read, WriteBatch};
+
+    use super::*;
+    use crate::Options;
+
+    fn put(value: &str) -> Arc<WriteBatch> {
+        let mut batch = WriteBatch::default();
+        batch.put(Family::Current, "key", value);
+        Arc::new(batch)
+    }
+
+    #[test]
+    fn checkpoint_between_parts_has_none_of_them() {
+        let folder = tempfile::tempdir().unwrap();
+        let engine = RocksEngine::open(folder.path(), &Options::default()).unwrap();
+        let value_in_checkpoint = || {
+            let checkpoint = engine.checkpoint().unwrap();
+            let files = RocksEngine::open_files(checkpoint.folder(), &Options::default()).unwrap();
+            files.get(Family::Current, b"key").unwrap().unwrap()
+        };
+
+        engine.write(put("before")).unwrap();
+        assert!(engine.write_part(&put("part")).unwrap());
+        assert_eq!(value_in_checkpoint(), "before");
+        engine.write(put("last")).unwrap();
+        assert_eq!(value_in_checkpoint(), "last");
+        assert!(!folder.path().join("8000000000000001").exists());
+    }
+
+    #[test]
+    fn part_is_declined_without_a_fallback() {
+        let folder = tempfile::tempdir().unwrap();
+        let engine = RocksEngine::open(folder.path(), &Options::default()).unwrap();
+        // A file is in the way of the folder of checkpoints.
+        fs::write(folder.path().join("8000000000000000"), "").unwrap();
+        assert!(!engine.write_part(&put("part")).unwrap());
+        assert_eq!(engine.get(Family::Current, b"key").unwrap(), None);
+        assert!(layout::is_in_use(engine.path()).unwrap());
+    }
+}
