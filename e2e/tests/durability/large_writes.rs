@@ -1,6 +1,7 @@
 //! Small requests that touch much data. `memory.rs` checks how much memory they take. The tests here check that
 //! other requests do not wait for them.
 
+mod many_keys;
 mod memory;
 
 use std::time::{Duration, Instant};
@@ -9,7 +10,6 @@ use e2e::{
     Etcdctl, Kind, Member, Server,
     client::{LIMIT, channel, eventually, put, status},
     etcdctl::assert_success,
-    process::Memory,
     tool,
 };
 use proto::etcdserverpb::{
@@ -140,8 +140,6 @@ async fn hashes_of_compactions_do_not_pile_up() {
 async fn short_lease_outlives_large_delete() {
     const KEYS: usize = 600_000;
     const KEYS_PER_TXN: usize = 100;
-    /// The memory that a delete may take for each key, as `docs/server/limits.md` states it.
-    const MAX_BYTES_PER_KEY: usize = 1 << 10;
     const LEASE: i64 = 7;
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(Kind::Cairn, folder.path(), &["--unsafe-no-fsync"]);
@@ -160,9 +158,6 @@ async fn short_lease_outlives_large_delete() {
     let mut leases = LeaseClient::new(channel(server.url()));
     let grant = LeaseGrantRequest { id: LEASE, ttl: 2 };
     leases.lease_grant(grant).await.unwrap();
-    let server_memory = Memory::of(server.pid());
-    server_memory.reset_peak();
-    let memory_before = server_memory.now();
     let began = Instant::now();
     let delete = DeleteRangeRequest {
         key: "k".into(),
@@ -191,10 +186,8 @@ async fn short_lease_outlives_large_delete() {
         slowest = slowest.max(round_began.elapsed());
     }
 
-    let bytes_per_key = server_memory.peak().saturating_sub(memory_before) / KEYS;
     println!(
-        "the delete took {:?} and {bytes_per_key} bytes for each key; a get and a renewal together at most {slowest:?}",
+        "the delete took {:?}; a get and a renewal together at most {slowest:?}",
         began.elapsed()
     );
-    assert!(bytes_per_key <= MAX_BYTES_PER_KEY);
 }

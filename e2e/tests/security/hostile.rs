@@ -555,7 +555,7 @@ async fn stalled_requests(url: &str) {
 }
 
 /// Raises the limit of open files to its maximum, here and in the server, for 10,000 connections.
-fn raise_file_limit() {
+pub(super) fn raise_file_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     let raised = Rlimit {
@@ -583,8 +583,9 @@ async fn waiters_with_long_keys_leave_memory_for_others() {
         async move { lock.lock(request).await }
     };
     lock(LONG_NAME_BYTES).await.unwrap();
-    // Three sixteenths (12 MiB) are for lock waiters. Each one holds the name of its queue and its own key.
-    let max_waiters = (12 * MIB).div_ceil(2 * LONG_NAME_BYTES);
+    // Three sixteenths are for lock waiters, and 9 MiB of that for one client. Each one holds the name of its queue and
+    // its own key.
+    let max_waiters = (9 * MIB).div_ceil(2 * LONG_NAME_BYTES);
     let mut waiters = JoinSet::new();
     for _ in 0..max_waiters + 10 {
         waiters.spawn(lock(LONG_NAME_BYTES));

@@ -12,6 +12,7 @@ use api::{
     backend::{AuthRequest, ReadPermit, WatchPermit},
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use budget::Held;
 use bytes::Bytes;
 use config::{AuthToken, Config};
 use oidc::Verifier;
@@ -27,11 +28,11 @@ use state::{
     auth::{ROOT, token_index},
     validate,
 };
-use tokio::{sync::Semaphore, time::sleep};
+use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::{
-    backend::{NodeBackend, POLL_INTERVAL, trace_failure},
+    backend::{NodeBackend, POLL_INTERVAL, too_many_requests, trace_failure},
     shared::{Shared, Snapshot},
     signer::{self, Signer},
 };
@@ -66,8 +67,6 @@ enum CredentialKind {
 pub(crate) struct Authenticator {
     /// The bcrypt cost. A hash takes two to the power of this many rounds.
     bcrypt_cost: u32,
-    /// Limits concurrent hashes, because each occupies a core for some time.
-    hash_permits: Semaphore,
     tokens: Arc<Mutex<Tokens>>,
     /// Issues and verifies JWTs, which replace simple tokens.
     signer: Option<Arc<Signer>>,
@@ -105,10 +104,8 @@ impl Authenticator {
             );
             used
         };
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Self {
             bcrypt_cost,
-            hash_permits: Semaphore::new(cores),
             tokens,
             signer: None,
             oidc: None,
@@ -158,25 +155,25 @@ impl Authenticator {
     /// Runs bcrypt on a blocking thread.
     async fn run_bcrypt<T: Send + 'static>(
         &self,
+        thread: Held,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let _permit = self
-            .hash_permits
-            .acquire()
-            .await
-            .map_err(|_| Error::Stopped)?;
-        tokio::task::spawn_blocking(work)
-            .await
-            .map_err(|_| Error::Stopped)
+        tokio::task::spawn_blocking(move || {
+            // The thread goes on if the client disconnects.
+            let _thread = thread;
+            work()
+        })
+        .await
+        .map_err(|_| Error::Stopped)
     }
 
     /// Hashes a password, and encodes the hash in base64, as raft entries store it.
-    async fn hash_password(&self, password: String) -> Result<String, Error> {
+    async fn hash_password(&self, thread: Held, password: String) -> Result<String, Error> {
         if password.len() > MAX_PASSWORD_BYTES {
             return Err(Error::PasswordTooLong);
         }
         let cost = self.bcrypt_cost;
-        let hash = self.run_bcrypt(move || hash_for_raft_entry(&password, cost));
+        let hash = self.run_bcrypt(thread, move || hash_for_raft_entry(&password, cost));
         hash.await?.map_err(|error| {
             warn!(%error, "could not hash a password");
             Error::Stopped
@@ -254,7 +251,10 @@ impl NodeBackend {
         if let Some(verifier) = shared.authenticator.oidc_verifier_for(token) {
             // Boxed, so that the futures of all other calls do not grow.
             match Box::pin(self.oidc_user(verifier, token)).await {
-                Ok(user) => return Ok((Some(user), CredentialKind::Oidc)),
+                Ok(user) => {
+                    caller.record_user(&user.username);
+                    return Ok((Some(user), CredentialKind::Oidc));
+                }
                 // No OIDC issuer matches, so the token may be one of etcd's own JWTs.
                 Err(refusal) if signer.is_some() && refusal.is_of_no_issuer() => {}
                 Err(refusal) => {
@@ -273,7 +273,9 @@ impl NodeBackend {
         } else {
             CredentialKind::SimpleOrNone
         };
-        Ok((Some(user?), credential))
+        let user = user?;
+        caller.record_user(&user.username);
+        Ok((Some(user), credential))
     }
 
     /// The user of a token that this cluster has issued: a JWT or a simple token.
@@ -390,12 +392,12 @@ impl NodeBackend {
             let (user, credential) = self.identify_with_credential_kind(caller).await?;
             let user = user.unwrap_or_default();
             if self.is_auth_enabled() && self.find_refusal(&user, &request).is_some() {
-                Box::pin(self.confirm_refusal(&user, credential, &request)).await?;
+                Box::pin(self.confirm_refusal(caller, &user, credential, &request)).await?;
             }
             if credential == CredentialKind::Oidc {
                 return Box::pin(self.propose_at_current_revision(caller, user, request)).await;
             }
-            self.propose_as_user(user, request).await
+            self.propose_as_user(caller.client(), user, request).await
         }
     }
 
@@ -413,6 +415,7 @@ impl NodeBackend {
     /// Keeps a refused request out of the log, and so out of all backups. This member may lack the entry that permits it.
     async fn confirm_refusal(
         &self,
+        caller: &Caller,
         user: &AuthInfo,
         credential: CredentialKind,
         request: &InternalRaftRequest,
@@ -424,7 +427,10 @@ impl NodeBackend {
         if request.encoded_len() > self.shared().settings.max_request_bytes {
             return Err(Error::RequestTooLarge);
         }
-        let _budget_hold = self.shared().budget.hold_request(request.encoded_len());
+        let _budget_hold = self
+            .shared()
+            .budget
+            .hold_request(caller.client(), request.encoded_len());
         self.wait_linearizable().await?;
         let alarm = state::find_blocking_alarm(&self.shared().published.load().alarms, request);
         match self.find_refusal(user, request) {
@@ -444,41 +450,66 @@ impl NodeBackend {
         request: Box<InternalRaftRequest>,
     ) -> Result<Reply, Error> {
         for _ in 1..MAX_OIDC_PROPOSALS {
-            match self.propose_as_user(user, request.clone()).await {
+            match self
+                .propose_as_user(caller.client(), user, request.clone())
+                .await
+            {
                 Err(Error::AuthOldRevision) => {}
                 outcome => return outcome,
             }
             user = self.identify(caller).await?.unwrap_or_default();
         }
         // The last attempt returns any error.
-        self.propose_as_user(user, request).await
+        self.propose_as_user(caller.client(), user, request).await
+    }
+
+    /// Waits until a caller may hash a password.
+    async fn take_password_thread(&self, caller: &Caller) -> Result<Held, Error> {
+        let thread = self.shared().budget.take_password_thread(caller.client());
+        thread.await.map_err(too_many_requests)
     }
 
     /// Replaces the password by its hash, because only the hash may go into the raft log.
     async fn hash_new_password(
         &self,
+        caller: &Caller,
         mut request: AuthUserAddRequest,
     ) -> Result<AuthUserAddRequest, Error> {
         if !request.options.is_some_and(|options| options.no_password) {
             let password = std::mem::take(&mut request.password);
-            request.hashed_password = self.shared().authenticator.hash_password(password).await?;
+            let thread = self.take_password_thread(caller).await?;
+            request.hashed_password = self
+                .shared()
+                .authenticator
+                .hash_password(thread, password)
+                .await?;
         }
         Ok(request)
     }
 
     async fn hash_changed_password(
         &self,
+        caller: &Caller,
         mut request: AuthUserChangePasswordRequest,
     ) -> Result<AuthUserChangePasswordRequest, Error> {
         if !request.password.is_empty() {
             let password = std::mem::take(&mut request.password);
-            request.hashed_password = self.shared().authenticator.hash_password(password).await?;
+            let thread = self.take_password_thread(caller).await?;
+            request.hashed_password = self
+                .shared()
+                .authenticator
+                .hash_password(thread, password)
+                .await?;
         }
         Ok(request)
     }
 
     /// Checks a password and issues a token. A simple token is replicated to all members. A JWT is self-contained.
-    async fn authenticate(&self, request: AuthenticateRequest) -> Result<AuthReply, Error> {
+    async fn authenticate(
+        &self,
+        caller: &Caller,
+        request: AuthenticateRequest,
+    ) -> Result<AuthReply, Error> {
         let site = &self.shared().site;
         if !site.is_standby && !site.is_superseded() {
             self.wait_linearizable().await?;
@@ -497,7 +528,8 @@ impl NodeBackend {
 
         // Repeat the login if users or roles change while the password is checked.
         loop {
-            let checked_revision = self.check_password(&request).await?;
+            let checked_revision = self.check_password(caller, &request).await?;
+            caller.record_user(&request.name);
             let proposal = InternalRaftRequest {
                 authenticate: Some(InternalAuthenticateRequest {
                     name: request.name.clone(),
@@ -538,7 +570,12 @@ impl NodeBackend {
     }
 
     /// Checks a password. Returns the auth revision at which it was correct.
-    async fn check_password(&self, request: &AuthenticateRequest) -> Result<u64, Error> {
+    async fn check_password(
+        &self,
+        caller: &Caller,
+        request: &AuthenticateRequest,
+    ) -> Result<u64, Error> {
+        let thread = self.take_password_thread(caller).await?;
         let authenticator = &self.shared().authenticator;
         let auth = auth_store(self.shared());
         let stored_hash_and_revision = auth.password_of(&request.name);
@@ -560,7 +597,7 @@ impl NodeBackend {
         let hash = user_hash.or_else(|| auth.decoy_password_hash(&request.name));
 
         let (password, cost) = (request.password.clone(), authenticator.bcrypt_cost);
-        let verification = authenticator.run_bcrypt(move || match hash {
+        let verification = authenticator.run_bcrypt(thread, move || match hash {
             Some(hash) => matches_hash(&hash, &password),
             None => {
                 // The store has no hash to use as a decoy. Hashing the password takes as long as checking it.
@@ -653,13 +690,13 @@ impl AuthBackend for NodeBackend {
     async fn auth(&self, caller: &Caller, request: AuthRequest) -> Result<AuthReply, Error> {
         let mut proposal = InternalRaftRequest::default();
         match request {
-            AuthRequest::Authenticate(request) => return self.authenticate(request).await,
+            AuthRequest::Authenticate(request) => return self.authenticate(caller, request).await,
             AuthRequest::UserAdd(request) => {
-                proposal.auth_user_add = Some(self.hash_new_password(request).await?)
+                proposal.auth_user_add = Some(self.hash_new_password(caller, request).await?)
             }
             AuthRequest::UserChangePassword(request) => {
                 proposal.auth_user_change_password =
-                    Some(self.hash_changed_password(request).await?);
+                    Some(self.hash_changed_password(caller, request).await?);
             }
             AuthRequest::Enable => proposal.auth_enable = Some(Default::default()),
             AuthRequest::Disable => proposal.auth_disable = Some(Default::default()),
@@ -755,15 +792,24 @@ mod tests {
     async fn password_hash_has_go_format() {
         let lowest_cost = 4;
         let authenticator = Authenticator::new(lowest_cost, Arc::default());
+        let budget = budget::Budget::unlimited();
+        let thread = async || {
+            budget
+                .take_password_thread(budget::Client::SERVER)
+                .await
+                .unwrap()
+        };
         let base64_hash = authenticator
-            .hash_password("secret".to_owned())
+            .hash_password(thread().await, "secret".to_owned())
             .await
             .unwrap();
         let hash = Bytes::from(STANDARD.decode(base64_hash).unwrap());
         assert!(hash.starts_with(b"$2a$04$"));
         assert!(matches_hash(&hash, "secret") && !matches_hash(&hash, "secre"));
         // bcrypt accepts at most 72 bytes.
-        let too_long = authenticator.hash_password("x".repeat(73)).await;
+        let too_long = authenticator
+            .hash_password(thread().await, "x".repeat(73))
+            .await;
         assert_eq!(too_long, Err(Error::PasswordTooLong));
         // An invalid cost is replaced by etcd's default, 10.
         assert_eq!(

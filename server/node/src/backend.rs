@@ -16,7 +16,7 @@ use api::{
     backend::{Identity, Limits, MemberState, Versions},
     eviction::Eviction,
 };
-use budget::Budget;
+use budget::{Budget, Client, Exhausted, Held};
 use prost::Message;
 use proto::etcdserverpb::{AlarmMember, AlarmType, InternalRaftRequest, RequestHeader};
 use state::{AuthInfo, Error, Published, Reply, validate, version};
@@ -54,6 +54,11 @@ macro_rules! expect_reply {
 }
 use expect_reply;
 
+/// The error for a client that holds too much.
+pub(super) fn too_many_requests(_: Exhausted) -> Error {
+    Error::TooManyRequests
+}
+
 impl NodeBackend {
     pub fn new(shared: Arc<Shared>) -> Self {
         Self { shared }
@@ -72,7 +77,7 @@ impl NodeBackend {
         &self,
         request: InternalRaftRequest,
     ) -> impl Future<Output = Result<Reply, Error>> + Send {
-        self.propose_as_user(AuthInfo::default(), Box::new(request))
+        self.propose_as_user(Client::SERVER, AuthInfo::default(), Box::new(request))
     }
 
     /// Proposes a user's request and waits until it is applied.
@@ -81,6 +86,7 @@ impl NodeBackend {
     /// from future to future.
     pub async fn propose_as_user(
         &self,
+        client: Client,
         user: AuthInfo,
         mut request: Box<InternalRaftRequest>,
     ) -> Result<Reply, Error> {
@@ -101,7 +107,7 @@ impl NodeBackend {
         }
 
         let response_bytes = self.estimate_response_bytes(&request);
-        let _budget_hold = shared.budget.hold_request(request_bytes);
+        let _budget_hold = shared.budget.hold_request(client, request_bytes);
         let began = shared.now();
         let deadline = shared.instant_of(began + shared.settings.request_timeout());
 
@@ -112,8 +118,11 @@ impl NodeBackend {
             // The expected size of the response counts too, so requests with large responses wait for each other.
             let reservation = shared
                 .budget
-                .reserve_write(request_bytes.saturating_add(response_bytes));
-            let handle = handle.insert(ProposalHandle::new(id, reservation.await));
+                .reserve_write(client, request_bytes, response_bytes);
+            let handle = handle.insert(ProposalHandle::new(
+                id,
+                reservation.await.map_err(too_many_requests)?,
+            ));
             let mut data = Vec::with_capacity(request_bytes);
             request.encode_raw(&mut data);
             drop(request);
@@ -227,13 +236,25 @@ impl NodeBackend {
         Err(Error::NoSpace)
     }
 
+    /// Waits until a client may use a blocking thread.
+    async fn take_read_thread(&self, client: Client) -> Result<Held, Error> {
+        let thread = self.shared.budget.take_read_thread(client).await;
+        thread.map_err(too_many_requests)
+    }
+
     /// Runs `read` on the given state, in a blocking thread.
     async fn read_blocking<T: Send + 'static>(
         &self,
+        thread: Held,
         published: Arc<Published<Snapshot>>,
         read: impl FnOnce(&Published<Snapshot>) -> Result<T, mvcc::Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let result = tokio::task::spawn_blocking(move || read(&published)).await;
+        let result = tokio::task::spawn_blocking(move || {
+            // The thread reads on if the client disconnects.
+            let _thread = thread;
+            read(&published)
+        })
+        .await;
         self.map_store_error(result.map_err(|_| Error::Stopped)?)
     }
 

@@ -361,7 +361,11 @@ impl Handler for NodeHandler {
         &self,
         request: LeaseTimeToLiveRequest,
     ) -> HandlerFuture<'_, Result<LeaseTimeToLiveResponse, Error>> {
-        Box::pin(async move { self.backend().time_to_live_locally(request).await })
+        Box::pin(async move {
+            self.backend()
+                .time_to_live_locally(budget::Client::SERVER, request)
+                .await
+        })
     }
 
     fn hash_kv(&self, revision: i64) -> HandlerFuture<'_, Result<MemberHash, Error>> {

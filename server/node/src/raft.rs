@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use budget::WriteReservation;
+use budget::Held;
 use bytes::Bytes;
 use consensus::{
     Append, Driver, FetchRequest, Output, Status,
@@ -67,12 +67,12 @@ pub(crate) struct ProposalHandle {
     /// The request ID.
     id: u64,
     /// The proposal's memory reservation. It is held until raft takes the proposal, even if the caller is gone.
-    _reservation: WriteReservation,
+    _reservation: Held,
     is_taken_by_raft: AtomicBool,
 }
 
 impl ProposalHandle {
-    pub fn new(id: u64, reservation: WriteReservation) -> Arc<Self> {
+    pub fn new(id: u64, reservation: Held) -> Arc<Self> {
         Arc::new(Self {
             id,
             _reservation: reservation,

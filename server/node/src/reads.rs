@@ -1,32 +1,46 @@
 //! Runs reads. Small ones run in the caller's task. Others run on blocking threads, each with a `ReadTurn`: a permit of
 //! the memory budget that limits the size of the response.
 
-use std::sync::Arc;
+use std::{ops::ControlFlow, sync::Arc};
 
 use api::Caller;
-use budget::{LARGE_RESPONSE_BYTES, ReadTurn};
+use budget::{Client, LARGE_RESPONSE_BYTES, ReadTurn};
+use bytes::Bytes;
 use mvcc::ReadBudget;
 use prost::Message;
 use proto::{
     etcdserverpb::{
-        DeleteRangeRequest, InternalRaftRequest, RangeRequest, TxnRequest, TxnResponse,
-        request_op::Request,
+        DeleteRangeRequest, InternalRaftRequest, RangeRequest, RangeResponse, TxnRequest,
+        TxnResponse, request_op::Request,
     },
     framed,
 };
 use state::{AuthInfo, Error, Published};
 
-use super::{backend::NodeBackend, shared::Snapshot};
+use super::{
+    backend::{NodeBackend, too_many_requests},
+    shared::Snapshot,
+};
 
 /// A range whose limit is more keys than this is read on a blocking thread.
 const MAX_SMALL_RANGE_KEYS: i64 = 16;
 /// Estimated bytes for each key that a transaction or a delete returns.
 const RESPONSE_BYTES_PER_KEY: u64 = 256;
 
-/// A read-only request.
-pub(super) trait ReadRequest: Send + Sized + 'static {
+/// A read of the store whose response may be large.
+pub(super) trait Read: Send + Sized + 'static {
     type ReadResponse: ReadResponse;
 
+    /// Reads a state. Fails with `TooLong` beyond the budget.
+    fn read(
+        &self,
+        state: &Published<Snapshot>,
+        budget: ReadBudget,
+    ) -> Result<Self::ReadResponse, mvcc::Error>;
+}
+
+/// A read-only request of a client.
+pub(super) trait ReadRequest: Read {
     /// Whether it returns few keys.
     fn is_small(&self) -> bool;
 
@@ -41,27 +55,20 @@ pub(super) trait ReadRequest: Send + Sized + 'static {
         state: &Published<Snapshot>,
         user: &AuthInfo,
     ) -> Result<(), Error>;
-
-    /// Reads a state. Fails with `TooLong` beyond the budget.
-    fn read(
-        &self,
-        state: &Published<Snapshot>,
-        budget: ReadBudget,
-    ) -> Result<Self::ReadResponse, mvcc::Error>;
 }
 
 /// The response to a read.
-pub(super) trait ReadResponse: Send + 'static {
+pub(super) trait ReadResponse: Send + Sized + 'static {
     /// How many bytes of keys and values it has.
     fn byte_count(&self) -> usize;
 
     /// Keeps the memory permit until the response reaches its connection. A type that cannot hold it drops it.
-    fn with_guard(self, memory_permit: ReadTurn) -> Self;
+    fn with_guard(self, _memory_permit: ReadTurn) -> Self {
+        self
+    }
 }
 
 impl ReadRequest for RangeRequest {
-    type ReadResponse = framed::RangeResponse;
-
     fn is_small(&self) -> bool {
         self.range_end.is_empty()
             || self.count_only
@@ -79,6 +86,10 @@ impl ReadRequest for RangeRequest {
     ) -> Result<(), Error> {
         state.auth.check_read(user, &self.key, &self.range_end)
     }
+}
+
+impl Read for RangeRequest {
+    type ReadResponse = framed::RangeResponse;
 
     fn read(
         &self,
@@ -101,9 +112,6 @@ impl ReadResponse for framed::RangeResponse {
 }
 
 impl ReadRequest for TxnRequest {
-    /// The response, and the number of ranges read.
-    type ReadResponse = (TxnResponse, u64);
-
     fn is_small(&self) -> bool {
         state::is_short_txn(self)
     }
@@ -116,6 +124,11 @@ impl ReadRequest for TxnRequest {
         // A read-only transaction has no puts, so the keys of leases need no lookup.
         state.auth.check_txn(user, self, &|_, _| Ok(None))
     }
+}
+
+impl Read for TxnRequest {
+    /// The response, and the number of ranges read.
+    type ReadResponse = (TxnResponse, u64);
 
     fn read(
         &self,
@@ -133,9 +146,47 @@ impl ReadResponse for (TxnResponse, u64) {
         let (response, _range_count) = self;
         response.encoded_len()
     }
+}
 
-    fn with_guard(self, _: ReadTurn) -> Self {
-        self
+/// The next chunk of a range stream.
+pub(super) struct Chunk(pub RangeRequest);
+
+impl Read for Chunk {
+    type ReadResponse = RangeResponse;
+
+    fn read(
+        &self,
+        state: &Published<Snapshot>,
+        budget: ReadBudget,
+    ) -> Result<RangeResponse, mvcc::Error> {
+        state.view.range_within(&self.0, budget.remaining())
+    }
+}
+
+impl ReadResponse for RangeResponse {
+    fn byte_count(&self) -> usize {
+        self.encoded_len()
+    }
+}
+
+/// The keys of the lease with this ID.
+pub(super) struct LeaseKeys(pub i64);
+
+impl Read for LeaseKeys {
+    type ReadResponse = Vec<Bytes>;
+
+    fn read(
+        &self,
+        state: &Published<Snapshot>,
+        budget: ReadBudget,
+    ) -> Result<Vec<Bytes>, mvcc::Error> {
+        state.view.lease_keys_within(self.0, budget)
+    }
+}
+
+impl ReadResponse for Vec<Bytes> {
+    fn byte_count(&self) -> usize {
+        self.iter().map(Bytes::len).sum()
     }
 }
 
@@ -152,7 +203,12 @@ impl NodeBackend {
         let state = self.check_permission(caller, check_read_permission).await?;
         if request.runs_inline(&state) {
             match request.read(&state, ReadBudget::new(LARGE_RESPONSE_BYTES)) {
-                Ok(response) if self.shared().budget.admits_response(response.byte_count()) => {
+                Ok(response)
+                    if self
+                        .shared()
+                        .budget
+                        .admits_response(caller.client(), response.byte_count()) =>
+                {
                     return Ok(response);
                 }
                 // The response is too large after all, or the budget is full. Read again, within the budget.
@@ -164,51 +220,86 @@ impl NodeBackend {
         Box::pin(self.read_within_budget(caller, request, state)).await
     }
 
-    /// Reads on a blocking thread. If the response does not fit in the memory budget, it is dropped, and the read is
-    /// repeated when there is enough memory.
+    /// Reads on a blocking thread. A repeated read has a new state, so it checks the permission again.
     async fn read_within_budget<R: ReadRequest>(
         &self,
         caller: &Caller,
         mut request: R,
         mut state: Arc<Published<Snapshot>>,
     ) -> Result<R::ReadResponse, Error> {
-        let budget = &self.shared().budget;
-        let mut memory_permit = budget.begin_read().await;
+        let (budget, client) = (&self.shared().budget, caller.client());
+        let mut turn = budget.begin_read(client).await.map_err(too_many_requests)?;
         loop {
-            // A read that looks large gives up early, unless large ones wait for memory: the guess may be wrong.
-            let read_budget =
-                if !memory_permit.is_large() && budget.admits_response(LARGE_RESPONSE_BYTES) {
-                    ReadBudget::tentative(memory_permit.max_bytes())
-                } else {
-                    ReadBudget::new(memory_permit.max_bytes())
-                };
-            // If the caller disconnects, the read continues and keeps its turn until it ends.
-            let read = tokio::task::spawn_blocking(move || {
-                let response = request.read(&state, read_budget);
-                (request, memory_permit, response)
-            });
-            let response;
-            (request, memory_permit, response) = read.await.map_err(|_| Error::Stopped)?;
-            let needed_bytes = match response {
-                Ok(response) => match budget.finish_read(memory_permit, response.byte_count()) {
-                    Some(memory_permit) => return Ok(response.with_guard(memory_permit)),
-                    // The response does not fit in the budget.
-                    None => response.byte_count(),
-                },
-                // The response is too large for this permit, so wait for one that allows large responses.
-                Err(mvcc::Error::TooLong) if !memory_permit.is_large() => {
-                    drop(memory_permit);
-                    LARGE_RESPONSE_BYTES
-                }
-                Err(error) => return self.map_store_error(Err(error)),
+            (request, turn) = match self.read_in_turn(client, request, state, turn).await? {
+                ControlFlow::Break(response) => return Ok(response),
+                ControlFlow::Continue(repetition) => repetition,
             };
-            memory_permit = budget.wait_to_repeat_read(needed_bytes).await;
-            // Load a new state, because a read must not hold an engine snapshot while it waits.
             let check_read_permission = |state: &Published<Snapshot>, user: &AuthInfo| {
                 request.check_read_permission(state, user)
             };
             state = self.check_permission(caller, check_read_permission).await?;
         }
+    }
+
+    /// Reads the newest state on a blocking thread, for a call that checks its permission itself.
+    pub(super) async fn read_permitted<R: Read>(
+        &self,
+        client: Client,
+        mut request: R,
+    ) -> Result<R::ReadResponse, Error> {
+        let budget = &self.shared().budget;
+        let mut turn = budget.begin_read(client).await.map_err(too_many_requests)?;
+        loop {
+            let state = self.shared().published.load_full();
+            (request, turn) = match self.read_in_turn(client, request, state, turn).await? {
+                ControlFlow::Break(response) => return Ok(response),
+                ControlFlow::Continue(repetition) => repetition,
+            };
+        }
+    }
+
+    /// Reads on a blocking thread. If the response does not fit in the memory budget, it is dropped, and the turn to
+    /// repeat the read is returned when there is enough memory. No engine snapshot is held during that wait.
+    async fn read_in_turn<R: Read>(
+        &self,
+        client: Client,
+        request: R,
+        state: Arc<Published<Snapshot>>,
+        turn: ReadTurn,
+    ) -> Result<ControlFlow<R::ReadResponse, (R, ReadTurn)>, Error> {
+        let budget = &self.shared().budget;
+        // A read that looks large gives up early, unless large ones wait for memory: the guess may be wrong.
+        let read_budget =
+            if !turn.is_large() && budget.admits_response(client, LARGE_RESPONSE_BYTES) {
+                ReadBudget::tentative(turn.max_bytes())
+            } else {
+                ReadBudget::new(turn.max_bytes())
+            };
+        // If the caller disconnects, the read continues and keeps its turn until it ends.
+        let read = tokio::task::spawn_blocking(move || {
+            let response = request.read(&state, read_budget);
+            (request, turn, response)
+        });
+        let (request, turn, response) = read.await.map_err(|_| Error::Stopped)?;
+
+        let needed_bytes = match response {
+            Ok(response) => match budget.finish_read(turn, response.byte_count()).await {
+                Some(turn) => return Ok(ControlFlow::Break(response.with_guard(turn))),
+                // The response does not fit in the budget.
+                None => response.byte_count(),
+            },
+            // The response is too large for this turn, so wait for one that allows large responses.
+            Err(mvcc::Error::TooLong) if !turn.is_large() => {
+                drop(turn);
+                LARGE_RESPONSE_BYTES
+            }
+            Err(error) => return self.map_store_error(Err(error)),
+        };
+        let turn = budget.wait_to_repeat_read(client, needed_bytes).await;
+        Ok(ControlFlow::Continue((
+            request,
+            turn.map_err(too_many_requests)?,
+        )))
     }
 
     /// Estimates the size of the response to a write from its number of keys.

@@ -342,16 +342,17 @@ async fn catch_up_watchers(shared: Arc<Shared>) {
     }
 }
 
-/// Disconnects slow clients while watch events or small responses exceed their memory budgets. Requests never wait for
-/// either budget, so both need this periodic check.
+/// Disconnects slow clients while responses wait for memory, or watch events or small responses exceed their budgets.
 async fn disconnect_slow_clients(shared: Arc<Shared>) {
     loop {
         tokio::time::sleep(WATCH_CHECK_INTERVAL).await;
-        if shared.watches.is_full()
-            || shared.budget.small_response_bytes() > http2::MAX_QUEUED_SMALL_BYTES
-        {
-            shared.budget.disconnect_slow_clients().await;
-        }
+        let budget = &shared.budget;
+        let is_short = || {
+            budget.has_waiting_responses()
+                || shared.watches.is_full()
+                || budget.small_response_bytes() > http2::MAX_QUEUED_SMALL_BYTES
+        };
+        budget.disconnect_slow_clients(is_short).await;
     }
 }
 

@@ -7,8 +7,11 @@ use std::{
     time::Duration,
 };
 
-use api::backend::{PERMISSION_DENIED, WatchHandle, WatchPermit};
-use budget::{MIN_COUNTED_BYTES, Reservation};
+use api::{
+    Caller,
+    backend::{PERMISSION_DENIED, WatchHandle, WatchPermit},
+};
+use budget::{Held, MIN_COUNTED_BYTES};
 use bytes::Bytes;
 use mvcc::{Changes, View};
 use parking_lot::{Mutex, MutexGuard};
@@ -174,6 +177,7 @@ struct WatchedRange {
 /// One client's stream.
 pub(crate) struct WatchStream {
     shared: Arc<Shared>,
+    caller: Caller,
     stream_id: StreamId,
     notify: Arc<Notify>,
     /// The timer for progress notifications.
@@ -189,7 +193,7 @@ pub(crate) struct WatchStream {
 }
 
 impl WatchStream {
-    pub fn open(shared: &Arc<Shared>) -> Self {
+    pub fn open(shared: &Arc<Shared>, caller: Caller) -> Self {
         let notify = Arc::new(Notify::new());
         let mut locked = shared.watches.state.lock();
         let stream_id = locked.hub.open_stream();
@@ -202,6 +206,7 @@ impl WatchStream {
         progress_timer.set_missed_tick_behavior(MissedTickBehavior::Skip);
         Self {
             shared: Arc::clone(shared),
+            caller,
             stream_id,
             notify,
             progress_timer,
@@ -289,16 +294,16 @@ impl WatchStream {
     }
 
     /// Waits for memory budget for the encoded copy of the queued responses. `None` if no reservation is needed.
-    async fn reserve_budget(&self) -> Option<Reservation> {
-        let budget = &self.shared.budget;
-        if budget.admits_response(MIN_COUNTED_BYTES) {
+    async fn reserve_budget(&self) -> Option<Held> {
+        let (budget, client) = (&self.shared.budget, self.caller.client());
+        if budget.admits_response(client, MIN_COUNTED_BYTES) {
             return None;
         }
         let bytes = {
             let locked = self.shared.watches.state.lock();
             locked.hub.next_bytes(self.stream_id, MAX_TAKE_BYTES)
         };
-        budget.wait_for_response_memory(bytes).await
+        budget.wait_for_events(client, bytes).await
     }
 
     /// Takes the queued responses. `None` if the stream was closed.
@@ -370,6 +375,12 @@ impl WatchHandle for WatchStream {
             let reservation = self.reserve_budget().await;
             let mut responses = self.take()?;
             self.revoke_denied_watchers(&mut responses);
+            let reservation = reservation.or_else(|| {
+                let bytes = responses.iter().map(|response| response.events.byte_len());
+                self.shared
+                    .budget
+                    .hold_events(self.caller.client(), bytes.sum())
+            });
             // Attach the reservation to the last response, so that it lasts until that response is sent.
             if let (Some(reservation), Some(last)) = (reservation, responses.last_mut()) {
                 last.events = std::mem::take(&mut last.events).with_guard(reservation);

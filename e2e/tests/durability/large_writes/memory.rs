@@ -51,8 +51,7 @@ const FLAGS: [&str; 6] = [
     "--election-timeout=5000",
     "--heartbeat-interval=500",
 ];
-/// More data means larger values rather than more keys than this, because a delete's memory grows with its number
-/// of keys. `short_lease_outlives_large_delete` checks that growth.
+/// More data means larger values rather than more keys than this. `many_keys.rs` has the other case.
 const MAX_KEYS: usize = 128 << 10;
 const MAX_TXN_OPS: usize = 20_000;
 const LEASE: i64 = 7;

@@ -34,7 +34,7 @@ const INITIAL_WINDOW_SIZE_ID: u16 = 4;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The largest flow-control window that HTTP/2 allows.
-const MAX_WINDOW: u32 = u32::MAX >> 1;
+pub const MAX_WINDOW: u32 = u32::MAX >> 1;
 /// The initial window of every connection.
 const DEFAULT_WINDOW: u32 = 65_535;
 /// The size of the read buffer.
@@ -84,14 +84,7 @@ impl RawConnection {
     /// Connects as an HTTP/2 client with a stream window of `window` bytes.
     pub async fn connect_with_window(url: &str, window: u32) -> Self {
         let mut connection = Self::connect_without_preface(url).await;
-        let mut settings = BytesMut::new();
-        settings.put_u16(INITIAL_WINDOW_SIZE_ID);
-        settings.put_u32(window);
-        let mut opening = PREFACE.to_vec();
-        opening.extend(frame(SETTINGS, NO_FLAGS, 0, &settings));
-        let window_increment = (MAX_WINDOW - DEFAULT_WINDOW).to_be_bytes();
-        opening.extend(frame(WINDOW_UPDATE, NO_FLAGS, 0, &window_increment));
-        connection.send(&opening).await.unwrap();
+        connection.send(&opening(window)).await.unwrap();
         connection
     }
 
@@ -170,6 +163,18 @@ impl RawConnection {
     pub async fn read_until_closed(&mut self) {
         while self.next().await.is_some() {}
     }
+}
+
+/// The first bytes of an HTTP/2 client with a stream window of `window` bytes.
+pub fn opening(window: u32) -> Vec<u8> {
+    let mut settings = BytesMut::new();
+    settings.put_u16(INITIAL_WINDOW_SIZE_ID);
+    settings.put_u32(window);
+    let mut opening = PREFACE.to_vec();
+    opening.extend(frame(SETTINGS, NO_FLAGS, 0, &settings));
+    let window_increment = (MAX_WINDOW - DEFAULT_WINDOW).to_be_bytes();
+    opening.extend(frame(WINDOW_UPDATE, NO_FLAGS, 0, &window_increment));
+    opening
 }
 
 /// Encodes a frame: 3 bytes of length, the type, the flags, the stream ID and the payload.

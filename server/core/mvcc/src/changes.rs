@@ -104,8 +104,16 @@ impl AsRef<[u8]> for BatchBytes {
 }
 
 impl Changes {
-    pub(crate) fn new(batch: Arc<WriteBatch>, changes: Vec<Change>, unlisted: Option<Unlisted>) -> Self {
-        Self { batch, changes, unlisted }
+    pub(crate) fn new(
+        batch: Arc<WriteBatch>,
+        changes: Vec<Change>,
+        unlisted: Option<Unlisted>,
+    ) -> Self {
+        Self {
+            batch,
+            changes,
+            unlisted,
+        }
     }
 
     /// The number of changes.

@@ -542,6 +542,10 @@ fn check_crash_leaves_all_parts_or_none<B: EngineFactory>(factory: &mut B) {
         }
 
         engine = factory.crash(engine);
-        assert_eq!(contents(&engine), expected, "a crash left a part of a batch");
+        assert_eq!(
+            contents(&engine),
+            expected,
+            "a crash left a part of a batch"
+        );
     }
 }

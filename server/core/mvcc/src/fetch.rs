@@ -63,7 +63,7 @@ impl ReadBudget {
     }
 
     /// The bytes that are not spent yet.
-    pub(crate) fn remaining(&self) -> usize {
+    pub fn remaining(&self) -> usize {
         self.remaining.get()
     }
 

@@ -13,7 +13,7 @@ use proto::{
 };
 
 use crate::{
-    batch::Span,
+    batch::{Span, WriteBatch},
     bucket_keys::BucketKeys,
     change_index::{ChangeIndex, IndexedChange},
     changes::{Change, Changes, Previous, Unlisted},

@@ -272,9 +272,10 @@ pub trait KvBackend: AuthBackend {
         caller: &Caller,
         request: RangeRequest,
     ) -> impl Future<Output = Result<framed::RangeResponse, Error>> + Send;
-    /// Reads a range from this member's applied state, even if the request is linearizable.
+    /// Reads a range from this member's applied state, even if the request is linearizable. It checks no permission.
     fn read(
         &self,
+        client: budget::Client,
         request: RangeRequest,
     ) -> impl Future<Output = Result<RangeResponse, Error>> + Send;
     /// Counts a read that took longer than the threshold in [`Limits::slow`], for the metrics.
@@ -304,7 +305,7 @@ pub trait KvBackend: AuthBackend {
         request: CompactionRequest,
     ) -> impl Future<Output = Result<CompactionResponse, Error>> + Send;
     /// Opens a watch stream; dropping the handle closes it.
-    fn watch(&self) -> Self::Watch;
+    fn watch(&self, caller: &Caller) -> Self::Watch;
 }
 
 /// Leases. The leader manages their deadlines, and other members forward to it.

@@ -2,6 +2,9 @@
 
 use std::{fmt, sync::Arc};
 
+use budget::{Client, Connection};
+use http::Extensions;
+use rest::Forwarded;
 use tonic::Request;
 
 use crate::Backend;
@@ -18,13 +21,27 @@ const GATEWAY_MARKER: &str = "grpcgateway-accept";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommonName(pub Arc<str>);
 
-/// The credentials of a call. Empty while authentication is disabled.
-#[derive(Clone, Default, PartialEq, Eq)]
+/// The connection of a request. A call through the JSON gateway has it in the original HTTP request.
+pub(crate) fn connection_of(extensions: &Extensions) -> Option<&Arc<Connection>> {
+    let forwarded = extensions.get::<Forwarded>();
+    forwarded
+        .map_or(extensions, |Forwarded(original)| original)
+        .get()
+}
+
+/// The owner of what a call on this connection holds.
+pub(crate) fn client_of(connection: Option<&Arc<Connection>>) -> Client {
+    connection.map_or(Client::SERVER, |connection| connection.client())
+}
+
+/// The credentials of a call, and its connection. The credentials are empty while authentication is disabled.
+#[derive(Clone, Default)]
 pub struct Caller {
     token: Option<Arc<str>>,
     common_name: Option<Arc<str>>,
     /// Whether the caller is the server itself, which has root permissions.
     is_server: bool,
+    connection: Option<Arc<Connection>>,
 }
 
 impl Caller {
@@ -53,7 +70,7 @@ impl Caller {
         if backend.needs_credentials() {
             Self::from_request(request)
         } else {
-            Self::default()
+            Self::default().on(connection_of(request.extensions()))
         }
     }
 
@@ -61,6 +78,27 @@ impl Caller {
     pub(crate) fn from_request<T>(request: &Request<T>) -> Self {
         let metadata_value = |key: &str| request.metadata().get(key).map(|value| value.as_bytes());
         Self::from_metadata(metadata_value, request.extensions().get())
+            .on(connection_of(request.extensions()))
+    }
+
+    /// The same caller on a connection.
+    pub(crate) fn on(self, connection: Option<&Arc<Connection>>) -> Self {
+        Self {
+            connection: connection.cloned(),
+            ..self
+        }
+    }
+
+    /// The owner of what the call holds. It is the caller's user once [`Caller::record_user`] was called.
+    pub fn client(&self) -> Client {
+        client_of(self.connection.as_ref())
+    }
+
+    /// Records that the credentials are those of this user.
+    pub fn record_user(&self, name: &str) {
+        if let Some(connection) = &self.connection {
+            connection.add_user(name);
+        }
     }
 
     /// Reads the token through `metadata_value`. `common_name` is from the connection's client certificate.
@@ -112,7 +150,8 @@ mod tests {
     #[test]
     fn credentials_are_read_from_metadata_and_certificate() {
         let mut request = Request::new(());
-        assert_eq!(Caller::from_request(&request), Caller::default());
+        let anonymous = Caller::from_request(&request);
+        assert_eq!((anonymous.token(), anonymous.common_name()), (None, None));
         // The certificate provides the common name.
         let name = CommonName("ann".into());
         request.extensions_mut().insert(name);

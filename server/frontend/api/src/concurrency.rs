@@ -147,6 +147,11 @@ impl<B: KvBackend + LeaseBackend> CallerBackend<B> {
         }
     }
 
+    /// The owner of what the call holds.
+    pub fn client(&self) -> budget::Client {
+        self.caller.client()
+    }
+
     /// Returns the `requested` lease, or grants a new one if it is 0. The error is `ResourceExhausted` only if the
     /// caller has reached its limit of leases.
     pub async fn lease_or_grant(&self, requested: i64) -> Result<i64, Status> {
@@ -221,7 +226,7 @@ impl<B: KvBackend + LeaseBackend> CallerBackend<B> {
             .backend
             .permit_watch(&self.caller, key, &range_end)
             .await?;
-        let mut watch = self.backend.watch();
+        let mut watch = self.backend.watch(&self.caller);
         let request = WatchCreateRequest {
             key: key.clone(),
             range_end,
@@ -355,7 +360,7 @@ impl<B: KvBackend + LeaseBackend> QueueEntry<B> {
             .caller_backend
             .backend
             .budget()
-            .hold_blocked_request(bytes)
+            .hold_blocked_request(self.caller_backend.client(), bytes)
             .map_err(|_| Error::TooManyRequests)?;
         let last_earlier_revision = self.create_revision - 1;
         self.caller_backend

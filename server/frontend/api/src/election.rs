@@ -139,7 +139,7 @@ impl<B: KvBackend + LeaseBackend> Election for ElectionService<B> {
         let memory_hold = self
             .backend
             .budget()
-            .hold_blocked_request(prefix.len())
+            .hold_blocked_request(caller_backend.client(), prefix.len())
             .map_err(|_| with_code_unknown(state::Error::TooManyRequests))?;
         let (sender, receiver) = mpsc::channel(BUFFERED_RESPONSES);
         let send_leaders = observe(caller_backend, prefix, sender.clone());

@@ -2,6 +2,9 @@
 //! tonic or a new task. Such a call is "hot". Only complete, uncompressed and well-formed calls qualify.
 //! All others go to the router, which also reports their errors.
 
+use std::sync::Arc;
+
+use budget::Connection;
 use bytes::{BufMut, Bytes};
 use http::HeaderMap;
 use http2::{Head, HotCall, HotReply};
@@ -39,6 +42,8 @@ pub struct Origin<'a> {
     pub remote: Option<Remote>,
     /// The common name in the client's certificate, if certificates authenticate users.
     pub common_name: Option<&'a CommonName>,
+    /// The connection in the budget.
+    pub connection: Option<&'a Arc<Connection>>,
 }
 
 /// The calls that bypass the router. See [`http2::Service`].
@@ -110,6 +115,7 @@ where
     } else {
         Caller::default()
     };
+    let caller = caller.on(origin.connection);
     let deadline = timeout.and_then(deadline::from_timeout_header);
     let client_info = weight_if_intercepted(backend).map(|weight| {
         Box::new(ClientInfo {

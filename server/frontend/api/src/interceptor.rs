@@ -213,11 +213,12 @@ impl Call {
         backend: &B,
         request_bytes: usize,
     ) -> Result<(), Status> {
-        let _memory_hold = backend.budget().hold_request(request_bytes);
         // A login has no user yet, even if the client still sends its old token.
         if !self.description.is_login {
             self.user = backend.user_name(&self.client_info.caller).await;
         }
+        let client = self.client_info.caller.client();
+        let _memory_hold = backend.budget().hold_request(client, request_bytes);
         // Limits do not apply to cheap lease reads, because a delay could make a client lose its locks.
         let is_cheap_lease_read = |(id, lists_keys): (i64, bool)| {
             !lists_keys || backend.has_few_keys(id, SMALL_LEASE_KEYS)

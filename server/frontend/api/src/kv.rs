@@ -88,17 +88,18 @@ impl<B: KvBackend> KvService<B> {
         // tonic decompresses into a buffer that grows by doubling, and the request keeps the whole buffer alive. The
         // unused part can be as large as the request, so charge that much to the memory budget in addition.
         let encoding = request.metadata().get("grpc-encoding");
+        let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
         let _spare_capacity = match encoding {
             Some(encoding) if encoding == "gzip" => self
                 .backend
                 .budget()
-                .hold_request(request.get_ref().encoded_len()),
+                .hold_request(caller.client(), request.get_ref().encoded_len()),
             _ => None,
         };
 
         let mut call = KvCall {
             requirements: Requirements::from_metadata(request.metadata()),
-            caller: Caller::from_request_if_auth_enabled(&self.backend, &request),
+            caller,
             remote: request.extensions().get().copied(),
             client_info: ClientInfo::from_request(&self.backend, &request),
         };

@@ -8,7 +8,7 @@ use std::{
 };
 
 use axum::{body::Body, extract::State, middleware::Next};
-use budget::Budget;
+use budget::{Budget, OpenCall};
 use bytes::Bytes;
 use http::{
     HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header::CONTENT_TYPE,
@@ -19,7 +19,9 @@ use tokio::time::{Sleep, sleep_until};
 use tonic::Status;
 
 use crate::{
-    Meter, Remote, SlowThresholds, deadline,
+    Meter, Remote, SlowThresholds,
+    caller::{client_of, connection_of},
+    deadline,
     draining::DrainingBody,
     endpoints,
     gate::API_VERSION_KEY,
@@ -27,7 +29,7 @@ use crate::{
     messages::MessageScanner,
     meter::MeteredCall,
     methods::{METHODS, UNARY},
-    request_body::RequestBody,
+    request_body::{RequestBody, too_many_requests},
     slow::CallTimer,
 };
 
@@ -112,17 +114,23 @@ pub(crate) async fn track_call(
         metered_call: MeteredCall::begin(meter, method_index, api_version, deadline),
         timer: should_log_slow.then(|| CallTimer::start(layer.slow, remote)),
         trace_span: layer.tracer.and_then(|tracer| tracer.call(&request)),
+        open_call: None,
     };
+    let connection = connection_of(request.extensions());
+    let opened = connection.map(|connection| connection.begin_call(!is_unary));
+    match opened.transpose() {
+        Ok(open_call) => call.open_call = open_call,
+        Err(exhausted) => {
+            let refusal: Response<Body> = too_many_requests(exhausted).into_http();
+            call.record_outcome(refusal.headers());
+            return refusal;
+        }
+    }
+    let arriving = layer.budget.begin_request(client_of(connection));
 
     let span = call.trace_span.as_ref().map(spans::Call::own_span);
-    let request = request.map(|body| {
-        Body::new(RequestBody::new(
-            body,
-            layer.meter,
-            method_index,
-            &layer.budget,
-        ))
-    });
+    let request =
+        request.map(|body| Body::new(RequestBody::new(body, layer.meter, method_index, arriving)));
     let response_future = span.unwrap_or_default().run(next.run(request));
     let response = deadline::run_until(deadline, pin!(response_future))
         .await
@@ -150,6 +158,8 @@ struct TrackedCall {
     timer: Option<CallTimer>,
     /// The call's trace span, if the call is sampled.
     trace_span: Option<spans::Call>,
+    /// Counts the call for its client, if the listener has a budget.
+    open_call: Option<OpenCall>,
 }
 
 impl TrackedCall {

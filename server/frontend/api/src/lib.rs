@@ -133,7 +133,9 @@ impl RouterConfig {
             let max_message_bytes = backend.limits().max_request_bytes + REQUEST_OVERHEAD;
             let grpc = services.clone().fallback(respond_unknown);
             let budget = backend.budget().clone();
-            let charge_to_budget = move |body| request_body::charge_to_budget(&budget, body);
+            let charge_to_budget = move |extensions: &http::Extensions, body| {
+                request_body::charge_to_budget(&budget, extensions, body)
+            };
             let gateway = Gateway::new(grpc, max_message_bytes, charge_to_budget)?;
             http_routes = http_routes.merge(gateway.router());
         }

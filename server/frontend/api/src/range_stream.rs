@@ -52,7 +52,12 @@ pub(crate) async fn open<B: KvBackend>(
         .map_err(status::from_error)?;
 
     let (chunk_sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
-    let send_all = send_chunks(backend.clone(), request, chunk_sender.clone());
+    let send_all = send_chunks(
+        backend.clone(),
+        caller.client(),
+        request,
+        chunk_sender.clone(),
+    );
     let backend = backend.clone();
     let send_and_recheck = async move {
         let _span = span;
@@ -113,6 +118,7 @@ fn check_request(request: &RangeRequest) -> Result<(), Status> {
 /// Reads the range chunk by chunk, and sends each chunk until the range or the request's limit is exhausted.
 async fn send_chunks<B: KvBackend>(
     backend: B,
+    client: budget::Client,
     mut request: RangeRequest,
     chunk_sender: Sender,
 ) -> Result<(), Status> {
@@ -131,7 +137,7 @@ async fn send_chunks<B: KvBackend>(
             return Ok(());
         };
         let read_response = backend
-            .read(request.clone())
+            .read(client, request.clone())
             .await
             .map_err(status::from_error)?;
         let header = *header.get_or_insert_with(|| {

@@ -10,20 +10,27 @@ use std::{
 use axum::body::Body;
 use budget::{ArrivingRequest, Budget, Exhausted};
 use bytes::Bytes;
+use http::Extensions;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use state::Error;
 use tokio::time::{Sleep, sleep};
 use tokio_stream::StreamExt;
 use tonic::Status;
 
-use crate::{Meter, draining::DrainingBody, messages::MessageScanner, status};
+use crate::{
+    Meter,
+    caller::{client_of, connection_of},
+    draining::DrainingBody,
+    messages::MessageScanner,
+    status,
+};
 
 /// How long a message may take from its first byte to its last.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Charges a body's bytes to the memory budget as they arrive, until the body is dropped.
-pub(crate) fn charge_to_budget(budget: &Budget, body: Body) -> Body {
-    let mut budget_charge = budget.begin_request();
+pub(crate) fn charge_to_budget(budget: &Budget, extensions: &Extensions, body: Body) -> Body {
+    let mut budget_charge = budget.begin_request(client_of(connection_of(extensions)));
     let chunks = body.into_data_stream().map(move |chunk| {
         let chunk = chunk.map_err(axum::Error::into_inner)?;
         budget_charge.add(chunk.len()).map_err(too_many_requests)?;
@@ -32,7 +39,7 @@ pub(crate) fn charge_to_budget(budget: &Budget, body: Body) -> Body {
     Body::from_stream(chunks)
 }
 
-fn too_many_requests(_: Exhausted) -> Status {
+pub(crate) fn too_many_requests(_: Exhausted) -> Status {
     status::from_error(Error::TooManyRequests)
 }
 
@@ -52,14 +59,14 @@ impl RequestBody {
         body: DrainingBody,
         meter: Arc<Meter>,
         method_index: usize,
-        budget: &Budget,
+        budget_charge: ArrivingRequest,
     ) -> Self {
         Self {
             body,
             meter,
             method_index,
             message_scanner: MessageScanner::default(),
-            budget_charge: budget.begin_request(),
+            budget_charge,
             message_timeout: None,
         }
     }
@@ -142,10 +149,12 @@ fn timeout_status() -> Status {
 
 #[cfg(test)]
 mod tests {
+    use budget::Client;
+
     use super::*;
 
-    /// A budget of 8 MiB. Requests may use three eighths of it, which is 3 MiB.
-    const BUDGET_BYTES: u64 = 8 << 20;
+    /// A budget of 32 MiB. The requests of one client may use 9 MiB of it.
+    const BUDGET_BYTES: u64 = 32 << 20;
 
     /// A request that sends chunks of these lengths and then stalls.
     fn stalled_body(budget: &Budget, chunks: &[usize]) -> RequestBody {
@@ -158,7 +167,12 @@ mod tests {
         let chunks: Vec<_> = chunks.collect();
         let body = tokio_stream::iter(chunks).chain(tokio_stream::pending());
         let body = DrainingBody::new(Body::from_stream(body));
-        RequestBody::new(body, Arc::default(), 0, budget)
+        RequestBody::new(
+            body,
+            Arc::default(),
+            0,
+            budget.begin_request(Client::SERVER),
+        )
     }
 
     async fn next_frame_length(body: &mut RequestBody) -> Result<usize, Status> {
@@ -172,16 +186,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn incomplete_message_times_out() {
         let budget = Budget::new(BUDGET_BYTES);
-        // Other requests leave 1000 bytes of the 3 MiB, and the stalled request takes those.
-        let _others = budget.hold_request((3 << 20) - 1000);
+        // Other requests leave 1000 bytes of the 9 MiB, and the stalled request takes those.
+        let _others = budget.hold_request(Client::SERVER, (9 << 20) - 1000);
         let mut body = stalled_body(&budget, &[1000]);
         assert_eq!(next_frame_length(&mut body).await.unwrap(), 1000);
-        assert_eq!(budget.begin_request().add(1), Err(Exhausted));
+        assert_eq!(budget.begin_request(Client::SERVER).add(1), Err(Exhausted));
         let status = next_frame_length(&mut body).await.unwrap_err();
         assert_eq!(status.code(), tonic::Code::DeadlineExceeded);
         assert!(status.message().contains("within 60 s"), "{status}");
         drop(body);
-        assert_eq!(budget.begin_request().add(1), Ok(()));
+        assert_eq!(budget.begin_request(Client::SERVER).add(1), Ok(()));
         // The timeout starts only with a message's first byte.
         let mut body = stalled_body(&budget, &[]);
         let waited = tokio::time::timeout(2 * MESSAGE_TIMEOUT, next_frame_length(&mut body)).await;
@@ -191,7 +205,7 @@ mod tests {
     #[tokio::test]
     async fn requests_are_refused_when_budget_is_exhausted() {
         let budget = Budget::new(BUDGET_BYTES);
-        let other_requests = budget.hold_request(3 << 20);
+        let other_requests = budget.hold_request(Client::SERVER, 9 << 20);
         let status = next_frame_length(&mut stalled_body(&budget, &[1000]))
             .await
             .unwrap_err();

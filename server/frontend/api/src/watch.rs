@@ -137,7 +137,7 @@ async fn serve<B: KvBackend>(
     batch_sender: mpsc::Sender<Batch>,
     evicted: impl Future<Output = ()>,
 ) -> Result<(), Status> {
-    let mut watch = backend.watch();
+    let mut watch = backend.watch(&watcher_limits.caller);
     let (mut evicted, mut has_ended) = (pin!(evicted.fuse()), pin!(Fuse::terminated()));
     // As in etcd, the stream continues after the client closes its sending side.
     let mut is_receiving = true;

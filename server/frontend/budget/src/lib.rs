@@ -1,51 +1,49 @@
-//! Backpressure: the memory that a server holds for its clients, and what happens at the limit.
+//! Backpressure: what a server holds for each client, and what happens at the limit.
 //!
-//! Owns: the division of `--cairn-client-memory-bytes` into shares, the order in which callers wait for them, and the
-//! disconnection of slow clients. Each method of [`Budget`] returns a guard, which counts bytes until it is dropped.
-//! The diagram shows each stage, its method, and what happens at its limit:
+//! Owns: the division of `--cairn-client-memory-bytes` and of the threads into pools, the order in which clients wait
+//! for them, and the disconnection of slow clients. Each method of [`Budget`] returns a guard, which counts for one
+//! [`Client`] until it is dropped. The diagram shows each stage, its method, and what happens at its limit:
 //!
 //! ```text
-//!  socket ──> arriving ──────> waiting ─────┬──> write ───> raft ───> apply ──> watch hub
-//!             begin_request    hold_request │    reserve_write          │       event_bytes
-//!             refused                       │    waits                  │       reads history
-//!                                           └──> read                   │          │
-//!                                                begin_read             │          │ wait_for_response_memory
-//!                                                wait_to_repeat_read    │          │
-//!                                                   │                   v          │
-//!  socket <── unread: Client::count_response <──────┴───────────── response <──────┘
+//!  socket ──> open ──────> arriving ──────> waiting ─────┬──> write ───> raft ───> apply ──> watch hub
+//!             begin_call   begin_request    hold_request │    reserve_write          │       event_bytes
+//!             refused      refused                       │    waits                  │       reads history
+//!                                                        └──> read                   │          │
+//!                                                             begin_read             │          │ wait_for_events
+//!                                                             waits                  │          │
+//!                                                                │                   v          │
+//!  socket <── unread: Connection::count_response <───────────────┴───────────── response <──────┘
 //!             a slow client is disconnected
 //! ```
 //!
 //! Requests are refused at their limit. Making them wait would block their connection, including the calls that must
-//! finish to free memory. Responses wait before they are built, in order of arrival. Memory that is already allocated
-//! is always counted, even beyond the limit. Responses below [`MIN_COUNTED_BYTES`] never wait here: connections only
-//! report their total, and apply backpressure themselves.
+//! finish to free memory. Responses wait before they are built. Memory that is already allocated is always counted,
+//! even beyond the limit. Responses below [`MIN_COUNTED_BYTES`] never wait here: connections only report their total,
+//! and apply backpressure themselves.
 //!
 //! Must never know: sockets, gRPC, the store.
 //!
-//! Start reading here. `requests.rs`, `reads.rs` and `responses.rs` are the stages, and `clients.rs` finds slow clients.
+//! Start reading in `pool.rs`, which has the one rule for all pools. `requests.rs`, `reads.rs` and `responses.rs` are
+//! the stages. `connections.rs` says which client a connection belongs to, and closes connections.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod clients;
+mod connections;
 mod machine;
+mod pool;
 mod reads;
 mod requests;
 mod responses;
 
 use std::sync::Arc;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
-use self::{
-    clients::Clients, reads::ReadPermits, requests::RequestShare, responses::ResponseShare,
-};
+use self::{connections::Connections, pool::Pool};
 pub use self::{
-    clients::{Client, UnreadResponse},
+    connections::{Client, Connection, OpenCall, UnreadResponse},
     machine::default_bytes,
+    pool::Held,
     reads::ReadTurn,
-    requests::{ArrivingRequest, Exhausted, HeldRequest},
-    responses::Reservation,
+    requests::{ArrivingRequest, BlockedRequest},
 };
 
 /// Shorter requests and responses are not counted.
@@ -55,50 +53,68 @@ pub const LARGE_RESPONSE_BYTES: usize = 4 << 20;
 /// Maximum total bytes of the writes that are proposed and not yet answered, including their responses.
 ///
 /// The log, the state machine and the engine each copy them, so they take several times as much memory.
-const MAX_PENDING_WRITE_BYTES: usize = 16 << 20;
-/// Writes are counted in units of this size.
-const WRITE_UNIT: usize = 1 << 10;
+const MAX_PENDING_WRITE_BYTES: usize = 20 << 20;
+/// A write counts this much more than its bytes.
+const WRITE_OVERHEAD_BYTES: usize = 1 << 10;
+/// One stream or waiting call may be open for each this many bytes of the budget.
+const BYTES_PER_CALL: usize = 32 << 10;
+/// The number of such calls with the smallest default budget. A smaller budget allows as many.
+const MIN_CALLS: usize = 8 << 10;
+/// Concurrent reads for each core. There are several, because a read may wait for the disk.
+const READS_PER_CORE: usize = 8;
+/// Concurrent large reads of one client: one for each core, and at least this many.
+const MIN_LARGE_READS: usize = 2;
 
-/// The memory budget of a server for its clients. Clones share it.
+/// A client holds so much that its call is refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the memory for requests is used up")]
+pub struct Exhausted;
+
+/// The budget of a server for its clients. Clones share it.
 #[derive(Clone, Debug)]
 pub struct Budget {
-    shares: Arc<Shares>,
+    pools: Arc<Pools>,
 }
 
 /// The parts into which the budget is divided.
 #[derive(Debug)]
-struct Shares {
-    requests: Arc<RequestShare>,
-    writes: Arc<Semaphore>,
-    reads: ReadPermits,
-    responses: Arc<ResponseShare>,
-    large_responses: Arc<ResponseShare>,
+struct Pools {
+    calls: Arc<Pool>,
+    requests: Arc<Pool>,
+    /// The part of `requests` whose callers wait for other callers, such as for a lock.
+    blocked_requests: Arc<Pool>,
+    writes: Arc<Pool>,
+    read_threads: Arc<Pool>,
+    /// The reads that may return a large response.
+    large_reads: Arc<Pool>,
+    password_threads: Arc<Pool>,
+    responses: Arc<Pool>,
+    large_responses: Arc<Pool>,
     event_bytes: usize,
     max_response_bytes: usize,
-    clients: Clients,
-}
-
-/// A write's share of the budget.
-#[derive(Debug)]
-pub struct WriteReservation {
-    _permit: Option<OwnedSemaphorePermit>,
+    connections: Connections,
 }
 
 impl Budget {
-    /// Divides `bytes` among requests, responses and events. Writes and reads have fixed limits of their own.
+    /// Divides `bytes` among requests, responses and events. Writes and threads have fixed limits of their own.
     pub fn new(bytes: u64) -> Self {
         let eighth = usize::try_from(bytes / 8).unwrap_or(usize::MAX / 8);
-        let shares = Arc::new(Shares {
-            requests: RequestShare::new(3 * eighth),
-            writes: Arc::new(Semaphore::new(MAX_PENDING_WRITE_BYTES / WRITE_UNIT)),
-            reads: ReadPermits::new(),
-            responses: ResponseShare::new(2 * eighth),
-            large_responses: ResponseShare::new(2 * eighth),
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let pools = Arc::new(Pools {
+            calls: Pool::of((8 * eighth / BYTES_PER_CALL).max(MIN_CALLS)),
+            requests: Pool::of(3 * eighth),
+            blocked_requests: Pool::of(3 * eighth / 2),
+            writes: Pool::of(MAX_PENDING_WRITE_BYTES),
+            read_threads: Pool::of(READS_PER_CORE * cores),
+            large_reads: Pool::with_reserve(cores.max(MIN_LARGE_READS), 1),
+            password_threads: Pool::with_reserve(cores, 1),
+            responses: Pool::of(2 * eighth),
+            large_responses: Pool::of(2 * eighth),
             event_bytes: eighth,
             max_response_bytes: (8 * eighth).max(LARGE_RESPONSE_BYTES),
-            clients: Clients::default(),
+            connections: Connections::default(),
         });
-        Self { shares }
+        Self { pools }
     }
 
     /// A budget that is never full.
@@ -108,22 +124,62 @@ impl Budget {
 
     /// The share for events in watch streams. The watch hub, which does no I/O, enforces it.
     pub fn event_bytes(&self) -> usize {
-        self.shares.event_bytes
+        self.pools.event_bytes
     }
 
     /// Maximum size of one response, which is the whole budget. A larger one could run the process out of memory.
     pub fn max_response_bytes(&self) -> usize {
-        self.shares.max_response_bytes
+        self.pools.max_response_bytes
     }
 
-    /// Waits in order of arrival until a write of `bytes`, with its expected response, may be proposed.
-    pub async fn reserve_write(&self, bytes: usize) -> WriteReservation {
-        // Take at least one unit, and at most all of them, so that even an oversized write gets its permits.
-        let units = bytes.min(MAX_PENDING_WRITE_BYTES - 1) / WRITE_UNIT + 1;
-        let permit = Arc::clone(&self.shares.writes).acquire_many_owned(units as u32);
-        // The semaphore is never closed.
-        WriteReservation {
-            _permit: permit.await.ok(),
+    /// Waits until a write may be proposed. It also waits while its client has too many unread responses of the
+    /// expected size.
+    ///
+    /// # Errors
+    /// Too many calls of the client wait already.
+    pub async fn reserve_write(
+        &self,
+        client: Client,
+        request_bytes: usize,
+        response_bytes: usize,
+    ) -> Result<Held, Exhausted> {
+        let bytes = request_bytes.saturating_add(response_bytes);
+        let bytes = bytes.min(MAX_PENDING_WRITE_BYTES) + WRITE_OVERHEAD_BYTES;
+        let write = self.wait_for(&self.pools.writes, client, bytes).await?;
+        if let Some(pool) = self.pool_for_response(response_bytes) {
+            self.wait_for(pool, client, 0).await?;
         }
+        Ok(write)
+    }
+
+    /// Waits for a thread that reads the store. Move the guard to the thread, which goes on if the call is canceled.
+    ///
+    /// # Errors
+    /// Too many calls of the client wait already.
+    pub async fn take_read_thread(&self, client: Client) -> Result<Held, Exhausted> {
+        self.wait_for(&self.pools.read_threads, client, 1).await
+    }
+
+    /// Like [`Budget::take_read_thread`], for hashing a password, which occupies a core.
+    ///
+    /// # Errors
+    /// Too many calls of the client wait already.
+    pub async fn take_password_thread(&self, client: Client) -> Result<Held, Exhausted> {
+        self.wait_for(&self.pools.password_threads, client, 1).await
+    }
+
+    /// Takes an amount from a pool. A call that has to wait counts as open meanwhile, which bounds all queues.
+    async fn wait_for(
+        &self,
+        pool: &Arc<Pool>,
+        client: Client,
+        amount: usize,
+    ) -> Result<Held, Exhausted> {
+        if let Some(held) = pool.try_take(client, amount) {
+            return Ok(held);
+        }
+        let _call = self.pools.calls.try_take(client, 1).ok_or(Exhausted)?;
+        // Boxed, so that the futures of calls that do not wait stay small.
+        Ok(Box::pin(pool.take(client, amount)).await)
     }
 }

@@ -298,7 +298,11 @@ impl StorageUsage {
     /// Discards the counts of some prefixes. They must include all prefixes around them.
     pub fn reset_if(&self, is_unknown: impl Fn(&[u8]) -> bool) {
         let mut state = self.state.lock();
-        for (_, tally) in state.tallies.iter_mut().filter(|(prefix, _)| is_unknown(prefix)) {
+        for (_, tally) in state
+            .tallies
+            .iter_mut()
+            .filter(|(prefix, _)| is_unknown(prefix))
+        {
             *tally = Tally {
                 // Running writes still hold their reservations, and release them later.
                 reserved: tally.reserved,
@@ -306,7 +310,11 @@ impl StorageUsage {
                 ..Tally::default()
             };
         }
-        state.deletion_bytes = state.tallies.values().map(|tally| tally.own_deletion_bytes).sum();
+        state.deletion_bytes = state
+            .tallies
+            .values()
+            .map(|tally| tally.own_deletion_bytes)
+            .sum();
         self.scan_needed.notify_one();
     }
 

@@ -42,7 +42,7 @@ use axum::{
     extract::{Request, State},
     response::Response,
 };
-use http::{Method as HttpMethod, StatusCode};
+use http::{Extensions, Method as HttpMethod, StatusCode};
 use http_body_util::{BodyExt, Full};
 use prost_reflect::{DescriptorPool, MessageDescriptor};
 use tokio::{sync::oneshot, time::timeout};
@@ -70,13 +70,15 @@ pub struct Gateway {
     inner: Arc<Inner>,
 }
 
+type LimitBody = dyn Fn(&Extensions, Body) -> Body + Send + Sync;
+
 struct Inner {
     services: Router,
     methods: HashMap<&'static str, Method>,
     max_json_bytes: usize,
     body_timeout: Duration,
     /// Wraps the bodies of requests that are not streams, to limit them.
-    limit_body: Box<dyn Fn(Body) -> Body + Send + Sync>,
+    limit_body: Box<LimitBody>,
 }
 
 /// The gRPC method of a path.
@@ -105,7 +107,7 @@ impl Gateway {
     pub fn new(
         services: Router,
         max_message_bytes: usize,
-        limit_body: impl Fn(Body) -> Body + Send + Sync + 'static,
+        limit_body: impl Fn(&Extensions, Body) -> Body + Send + Sync + 'static,
     ) -> Result<Self, Error> {
         let pool = DescriptorPool::decode(proto::DESCRIPTORS).map_err(Error::Descriptors)?;
         let inner = Arc::new(Inner {
@@ -153,6 +155,7 @@ impl Gateway {
 
         match method.kind {
             Kind::Unary | Kind::ServerStream => {
+                let body = (self.inner.limit_body)(&metadata.forwarded.0, body);
                 let message = match self
                     .read_message(method, body, discard_trailing_bytes)
                     .await
@@ -194,10 +197,9 @@ impl Gateway {
     async fn read_message(
         &self,
         method: &Method,
-        body: Body,
+        mut body: Body,
         discard_trailing_bytes: bool,
     ) -> Result<Vec<u8>, Response> {
-        let mut body = (self.inner.limit_body)(body);
         let mut splitter = JsonSplitter::new(self.inner.max_json_bytes);
         let read_and_decode = async {
             // Read until the first JSON value is complete, or the body ends.
@@ -353,7 +355,7 @@ mod tests {
 
     #[tokio::test]
     async fn slow_body_times_out() {
-        let mut gateway = Gateway::new(Router::new(), MAX_MESSAGE_BYTES, |body| body).unwrap();
+        let mut gateway = Gateway::new(Router::new(), MAX_MESSAGE_BYTES, |_, body| body).unwrap();
         let inner = Arc::get_mut(&mut gateway.inner).unwrap();
         inner.body_timeout = Duration::from_millis(20);
         // The body begins a JSON object and never continues.
@@ -391,7 +393,7 @@ mod tests {
         let services = Router::new()
             .route("/etcdserverpb.KV/Txn", axum::routing::post(respond))
             .route("/etcdserverpb.Watch/Watch", axum::routing::post(respond));
-        let gateway = Gateway::new(services, MAX_MESSAGE_BYTES, |body| body).unwrap();
+        let gateway = Gateway::new(services, MAX_MESSAGE_BYTES, |_, body| body).unwrap();
 
         // A unary call discards the message and fails as a whole.
         let request = Request::post("/v3/kv/txn").body(Body::empty()).unwrap();

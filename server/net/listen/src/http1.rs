@@ -13,7 +13,7 @@ use std::{
 };
 
 use axum::body::Body;
-use budget::{Client, UnreadResponse};
+use budget::{Connection, UnreadResponse};
 use bytes::{Buf, Bytes};
 use http::{HeaderValue, Request, header::CONNECTION};
 use hyper::{
@@ -24,8 +24,10 @@ use hyper::{
 use hyper_util::rt::TokioIo;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
+    sync::OwnedSemaphorePermit,
     time::sleep,
 };
+use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use super::{HEADER_TIMEOUT, Service, Stream};
 
@@ -35,6 +37,7 @@ pub(super) async fn serve(
     stream: Stream,
     first_bytes: Bytes,
     service: Service,
+    permit: OwnedSemaphorePermit,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let activity = Arc::new(Activity::default());
@@ -42,6 +45,11 @@ pub(super) async fn serve(
         stream,
         first_bytes,
         activity: Arc::clone(&activity),
+        must_close: service
+            .budget_account
+            .as_ref()
+            .map(|account| Box::pin(account.must_close().clone().cancelled_owned())),
+        _permit: permit,
     };
     let hyper_service = service_fn(|request: Request<Incoming>| {
         let call = activity.begin_call();
@@ -137,6 +145,9 @@ struct ActivityTrackingStream {
     stream: Stream,
     first_bytes: Bytes,
     activity: Arc<Activity>,
+    /// A websocket outlives the connection's task. So the stream itself ends when it must, and holds its place.
+    must_close: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl AsyncRead for ActivityTrackingStream {
@@ -145,6 +156,11 @@ impl AsyncRead for ActivityTrackingStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if let Some(must_close) = &mut self.must_close
+            && must_close.as_mut().poll(cx).is_ready()
+        {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
         let filled_before = buf.filled().len();
         if self.first_bytes.is_empty() {
             ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
@@ -193,7 +209,7 @@ impl AsyncWrite for ActivityTrackingStream {
 struct BudgetedBody {
     body: Body,
     /// `None` if the listener has no memory budget.
-    budget_account: Option<Arc<Client>>,
+    budget_account: Option<Arc<Connection>>,
     _call: CallGuard,
 }
 

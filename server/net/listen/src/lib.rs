@@ -59,7 +59,8 @@ pub use self::{
 pub const CLIENT: &str = "client";
 /// The name of peer listeners.
 pub const PEER: &str = "peer";
-/// Maximum number of connections for each kind of listener: client, peer, or metrics. Further ones wait to be accepted.
+/// Maximum number of connections for each kind of listener: client, peer, or metrics. Further ones wait to be accepted,
+/// unless the budget finds a client that has too many.
 const MAX_CONNECTIONS: usize = 20_000;
 /// The first byte of a TLS connection: the record type of a handshake. No HTTP request begins with it.
 const TLS_HANDSHAKE: u8 = 0x16;
@@ -71,6 +72,9 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Delay after a failed accept, for example when file descriptors run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
+
+/// How often a connection that waits for its place asks the budget again to make room.
+const MAKE_ROOM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Connection limits for clients, for peers, and for metrics and health. Each kind has its own share of file
 /// descriptors, so clients cannot lock out peers or probes.
@@ -154,11 +158,15 @@ pub async fn serve(
     };
 
     let connections = TaskTracker::new();
-    while let Ok(permit) = Arc::clone(limit).acquire_owned().await {
+    loop {
+        let accept = async {
+            let accepted = socket::accept(&sockets, options.write_timeout).await?;
+            std::io::Result::Ok((accepted, listener.wait_for_place(limit).await))
+        };
         tokio::select! {
             () = wait_for_stop(&mut stop) => break,
-            accepted = socket::accept(&sockets, options.write_timeout) => match accepted {
-                Ok((stream, remote)) => listener.spawn(&connections, stream, remote, permit),
+            accepted = accept => match accepted {
+                Ok(((stream, remote), permit)) => listener.spawn(&connections, stream, remote, permit),
                 Err(error) => {
                     warn!(%error, "could not accept a connection");
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
@@ -183,6 +191,21 @@ struct Listener {
 }
 
 impl Listener {
+    /// Waits until the limit allows one more connection.
+    async fn wait_for_place(&self, limit: &Arc<Semaphore>) -> OwnedSemaphorePermit {
+        loop {
+            if let (0, Some(budget)) = (limit.available_permits(), &self.routes.budget) {
+                budget.make_room_for_connection();
+            }
+            // The semaphore is never closed.
+            if let Ok(Ok(permit)) =
+                timeout(MAKE_ROOM_INTERVAL, Arc::clone(limit).acquire_owned()).await
+            {
+                return permit;
+            }
+        }
+    }
+
     /// Serves an accepted connection in a new task, which holds `permit` until the connection ends.
     fn spawn(
         self: &Arc<Self>,
@@ -201,18 +224,18 @@ impl Listener {
         };
         let service = Service::new(&self.routes, Peer::plain(remote, local));
         let listener = Arc::clone(self);
-        let budget_account = service.budget_account.clone();
-        let task = connections.spawn(async move {
-            listener.serve(stream, service).await;
-            drop(permit);
+        let account = service.budget_account.as_ref();
+        let must_close = account.map(|account| account.must_close().clone());
+        connections.spawn(async move {
+            let served = std::pin::pin!(listener.serve(stream, service, permit));
+            must_close
+                .unwrap_or_default()
+                .run_until_cancelled(served)
+                .await;
         });
-        // The memory budget disconnects a client by aborting this task.
-        if let Some(budget_account) = budget_account {
-            budget_account.set_task(task.abort_handle());
-        }
     }
 
-    async fn serve(&self, stream: RawSocket, mut service: Service) {
+    async fn serve(&self, stream: RawSocket, mut service: Service, permit: OwnedSemaphorePermit) {
         let mut stop = self.stop.clone();
         let trust = match &self.tls_mode {
             TlsMode::Plain => None,
@@ -228,6 +251,11 @@ impl Listener {
             return;
         };
 
+        if let (Some(account), Some(CommonName(name))) =
+            (&service.budget_account, &service.remote_end.user)
+        {
+            account.set_certificate_name(name);
+        }
         let uses_tls = service.remote_end.secured;
         let _counted_until_closed =
             (self.kind == CLIENT).then(|| ClientConnectionCount::new(uses_tls));
@@ -268,6 +296,7 @@ impl Listener {
                 stream,
                 first_bytes,
                 service,
+                permit,
                 wait_for_stop(&mut stop),
             ))
             .await

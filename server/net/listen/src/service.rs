@@ -7,7 +7,7 @@ use api::{
     eviction::{Eviction, Visit},
 };
 use axum::{Router, body::Body};
-use budget::{Budget, Client, UnreadResponse};
+use budget::{Budget, Connection, UnreadResponse};
 use bytes::Bytes;
 use http::{Extensions, HeaderMap, Request, Response};
 use http2::{Head, HotCall, RequestBody, Reservation};
@@ -43,21 +43,25 @@ pub(super) struct Service {
     router: Router,
     hot: Option<Arc<dyn HotCalls>>,
     /// This connection's account in the memory budget.
-    pub budget_account: Option<Arc<Client>>,
+    pub budget_account: Option<Arc<Connection>>,
     pub remote_end: Peer,
     pub visit: Option<Arc<Visit>>,
 }
 
 impl Service {
     pub fn new(routes: &Routes, remote_end: Peer) -> Self {
+        let address = remote_end.remote.map(|remote| remote.ip());
         Self {
             router: routes.router.clone(),
             hot: routes.hot.clone(),
-            budget_account: routes.budget.as_ref().map(Budget::add_client),
+            budget_account: routes
+                .budget
+                .as_ref()
+                .map(|budget| budget.add_connection(address)),
             visit: routes
                 .eviction
                 .clone()
-                .map(|eviction| Visit::new(eviction, remote_end.remote.map(|remote| remote.ip())))
+                .map(|eviction| Visit::new(eviction, address))
                 .map(Arc::new),
             remote_end,
         }
@@ -69,6 +73,9 @@ impl Service {
         mut request: Request<Body>,
     ) -> impl Future<Output = Response<Body>> + use<> {
         self.remote_end.add_to_extensions(request.extensions_mut());
+        if let Some(connection) = &self.budget_account {
+            request.extensions_mut().insert(Arc::clone(connection));
+        }
         let response = self.router.clone().oneshot(request);
         async move {
             let Ok(response) = response.await;
@@ -92,6 +99,7 @@ impl http2::Service for Service {
         let origin = Origin {
             remote: self.remote_end.remote.map(Remote),
             common_name: self.remote_end.user.as_ref(),
+            connection: self.budget_account.as_ref(),
         };
         self.hot.as_ref()?.call(head, body, origin)
     }

@@ -1,6 +1,7 @@
 //! Reads, writes and watches.
 
 use api::{Backend, Caller};
+use budget::Client;
 use bytes::Bytes;
 use prost::Message;
 use proto::{
@@ -14,7 +15,9 @@ use proto::{
 use state::{AuthInfo, Error, Published, Reply};
 
 use super::{NodeBackend, expect_reply};
-use crate::{child_spans, interceptor::value_length, shared::Snapshot, telemetry, watches};
+use crate::{
+    child_spans, interceptor::value_length, reads::Chunk, shared::Snapshot, telemetry, watches,
+};
 
 /// A put with `ignore_value` copies the stored value. About this many copies are in memory on its way into RocksDB.
 const COPIES_PER_IGNORE_VALUE_PUT: usize = 4;
@@ -34,13 +37,11 @@ impl NodeBackend {
             state.auth.check_txn(user, request, &|_, _| Ok(None))
         };
         // Without a turn, each waiting transaction would have a thread with a value in memory.
-        let turn = self.shared.budget.begin_read().await;
+        let thread = self.take_read_thread(caller.client()).await?;
         let state = self.check_permission(caller, may_write).await?;
         let mut remaining_bytes =
             self.shared.budget.max_response_bytes() / COPIES_PER_IGNORE_VALUE_PUT;
-        let fits = self.read_blocking(state, move |state| {
-            // The thread reads on if the client disconnects.
-            let _turn = turn;
+        let fits = self.read_blocking(thread, state, move |state| {
             for key in keys {
                 let bytes = value_length(state, key)?.unwrap_or(0);
                 let Some(rest) = remaining_bytes.checked_sub(bytes) else {
@@ -85,7 +86,7 @@ impl api::KvBackend for NodeBackend {
             let _budget_hold = self
                 .shared
                 .budget
-                .hold_request(request.key.len() + request.range_end.len());
+                .hold_request(caller.client(), request.key.len() + request.range_end.len());
             self.wait_readable(caller).await?;
         }
 
@@ -99,17 +100,9 @@ impl api::KvBackend for NodeBackend {
         response
     }
 
-    async fn read(&self, request: RangeRequest) -> Result<RangeResponse, Error> {
-        // The memory budget counts a response only when it is sent. If the budget is full, reserve an estimate until
-        // then, so that other reads wait. The size is not known yet, so the request size limit stands in for it.
-        let estimate = self.shared.settings.max_request_bytes;
-        let _reservation = self.shared.budget.wait_for_response_memory(estimate).await;
+    async fn read(&self, client: Client, request: RangeRequest) -> Result<RangeResponse, Error> {
         let began = self.shared.now();
-        let max_bytes = self.shared.budget.max_response_bytes();
-        let read = self.read_blocking(self.published(), move |published| {
-            published.view.range_within(&request, max_bytes)
-        });
-        let response = read.await;
+        let response = self.read_permitted(client, Chunk(request)).await;
         let took = self.shared.now().saturating_sub(began);
         self.shared.counters.record_range(took, response.is_ok());
         response
@@ -149,7 +142,10 @@ impl api::KvBackend for NodeBackend {
         if mvcc::is_read_only(&request) {
             let _span = child_spans::txn(&request);
             if !mvcc::is_serializable(&request) {
-                let _budget_hold = self.shared.budget.hold_request(request.encoded_len());
+                let _budget_hold = self
+                    .shared
+                    .budget
+                    .hold_request(caller.client(), request.encoded_len());
                 self.wait_readable(caller).await?;
             }
             let began = self.shared.now();
@@ -203,7 +199,7 @@ impl api::KvBackend for NodeBackend {
         Ok(response)
     }
 
-    fn watch(&self) -> watches::WatchStream {
-        watches::WatchStream::open(&self.shared)
+    fn watch(&self, caller: &Caller) -> watches::WatchStream {
+        watches::WatchStream::open(&self.shared, caller.clone())
     }
 }

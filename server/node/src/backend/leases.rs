@@ -2,7 +2,11 @@
 
 use std::sync::atomic::Ordering;
 
-use api::{AuthBackend, Backend, Caller, backend::ReadPermit};
+use api::{
+    AuthBackend, Backend, Caller,
+    backend::{InterceptorBackend, ReadPermit},
+};
+use budget::{Client, LARGE_RESPONSE_BYTES, ReadTurn};
 use proto::etcdserverpb::{
     InternalRaftRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseLeasesResponse,
     LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
@@ -11,8 +15,11 @@ use proto::etcdserverpb::{
 use state::{Access, AuthInfo, Error, Published, Reply, Revoked};
 use tokio::time::{sleep, timeout};
 
-use super::{NodeBackend, POLL_INTERVAL, expect_reply};
-use crate::{child_spans, shared::Snapshot, tasks};
+use super::{NodeBackend, POLL_INTERVAL, expect_reply, too_many_requests};
+use crate::{child_spans, reads::LeaseKeys, shared::Snapshot, tasks};
+
+/// The list of a lease with more keys may be a large response.
+const FEW_KEYS: usize = 64;
 
 impl NodeBackend {
     /// Waits until an expired lease is revoked, or this member loses leadership. Returns the error for the client.
@@ -157,6 +164,7 @@ impl NodeBackend {
     /// The remaining TTL of a lease, if this member is the primary lessor.
     pub async fn time_to_live_locally(
         &self,
+        client: Client,
         request: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Error> {
         self.check_still_leader().await?;
@@ -173,10 +181,7 @@ impl NodeBackend {
         let ttl = ttl.ok_or(Error::LeaseNotFound)?;
 
         let keys = if request.keys {
-            self.read_blocking(self.published(), move |state| {
-                state.view.lease_keys(request.id)
-            })
-            .await?
+            self.read_permitted(client, LeaseKeys(request.id)).await?
         } else {
             Vec::new()
         };
@@ -187,6 +192,20 @@ impl NodeBackend {
             granted_ttl: ttl.granted,
             keys,
         })
+    }
+
+    /// The leader cannot see for which client it lists the keys of a lease, so a long list is a large read here too.
+    async fn turn_for_keys_from_leader(
+        &self,
+        caller: &Caller,
+        request: LeaseTimeToLiveRequest,
+    ) -> Result<Option<ReadTurn>, Error> {
+        if !request.keys || self.has_few_keys(request.id, FEW_KEYS) {
+            return Ok(None);
+        }
+        let budget = &self.shared.budget;
+        let turn = budget.wait_to_repeat_read(caller.client(), LARGE_RESPONSE_BYTES);
+        turn.await.map(Some).map_err(too_many_requests)
     }
 
     /// Runs a request that only the leader answers and that may be repeated. An attempt ends with its term, because a
@@ -294,8 +313,11 @@ impl api::LeaseBackend for NodeBackend {
         let mut response = self
             .ask_leader(|| async move {
                 match self.remote_leader() {
-                    Some((client, urls)) => client.lease_time_to_live(&urls, request).await,
-                    None => self.time_to_live_locally(request).await,
+                    Some((client, urls)) => {
+                        let _turn = self.turn_for_keys_from_leader(caller, request).await?;
+                        client.lease_time_to_live(&urls, request).await
+                    }
+                    None => self.time_to_live_locally(caller.client(), request).await,
                 }
             })
             .await?;

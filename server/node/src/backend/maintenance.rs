@@ -9,6 +9,7 @@ use api::{
     Backend, Caller, SnapshotFile,
     backend::{JournalError, LogEntry, SnapshotRoom},
 };
+use budget::Client;
 use mvcc::Engine;
 use peer::MemberHash;
 use process::format_error;
@@ -47,7 +48,10 @@ impl NodeBackend {
             let view = published.view.map_snapshot(Snapshot::without_cache_fill);
             view.hash_kv(revision).map(|hash| (hash, view.revision()))
         };
-        let (hash, current_revision) = self.read_blocking(self.published(), compute_hash).await?;
+        let thread = self.take_read_thread(Client::SERVER).await?;
+        let (hash, current_revision) = self
+            .read_blocking(thread, self.published(), compute_hash)
+            .await?;
         self.shared.counters.record_hash(began.elapsed());
         Ok(MemberHash {
             current: current_revision,
@@ -177,7 +181,8 @@ impl api::MaintenanceBackend for NodeBackend {
                 hash,
             })
         };
-        let response = self.read_blocking(self.published(), read).await?;
+        let thread = self.take_read_thread(Client::SERVER).await?;
+        let response = self.read_blocking(thread, self.published(), read).await?;
         self.shared.counters.record_full_hash(began.elapsed());
         Ok(response)
     }

@@ -51,7 +51,7 @@ pub(super) fn call(input: &[u8]) {
         let gateway = Gateway::new(
             Router::new().fallback(fake_service),
             MAX_MESSAGE_BYTES,
-            |body| body,
+            |_, body| body,
         )
         .unwrap();
         let request: Request<Body> = request;
