@@ -45,7 +45,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("limiter", Io, "mvcc units"),
     ("metrics", Io, ""),
     ("reload", Io, ""),
-    ("rest", Io, "proto"),
+    ("rest", Io, "budget proto"),
     ("spans", Io, "address"),
     ("tls", Io, "reload x509"),
     ("archive", Io, "address proto tls"),

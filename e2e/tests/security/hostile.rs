@@ -572,8 +572,8 @@ async fn waiters_with_long_keys_leave_memory_for_others() {
     let flags = ["--unsafe-no-fsync", "--cairn-client-memory-bytes=67108864"];
     let server = Server::start(Kind::Cairn, folder.path(), &flags);
     let url = server.url();
-    // A sixteenth of the 64 MiB budget is for the keys of watches, so four keys of 1 MiB fit.
-    assert_eq!(watches_of_long_keys(url).await, 4);
+    // The watchers of one client may count for 24 MiB of the 64 MiB budget, and a key counts four times.
+    assert_eq!(watches_of_long_keys(url).await, 6);
     let lock = |name_bytes: usize| {
         let mut lock = LockClient::new(channel(url));
         let request = LockRequest {

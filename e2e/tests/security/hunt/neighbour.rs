@@ -29,6 +29,9 @@ const FRAME_BYTES: usize = 16 << 10;
 const READ_BYTES: usize = 16 << 10;
 /// HTTP/2's error code `CANCEL`.
 const CANCEL: [u8; 4] = [0, 0, 0, 8];
+/// Begins a whole, masked text message of a websocket, whose length follows in 64 bits.
+const TEXT_FRAME: [u8; 2] = [0x81, 0xff];
+const NO_MASK: [u8; 4] = [0; 4];
 
 /// Dropping it closes all connections.
 pub struct Neighbour(Option<Runtime>);
@@ -39,6 +42,7 @@ impl Neighbour {
         let server: SocketAddr = url.trim_start_matches("http://").parse().unwrap();
         let token = plan.has_token.then_some(token);
         let bytes: Arc<[u8]> = match plan.rest_path {
+            Some(path) if plan.is_websocket => websocket(plan, path, token),
             Some(path) => http_request(plan, path, token),
             None => grpc_calls(plan, token),
         }
@@ -141,4 +145,21 @@ fn http_request(plan: &Plan, path: &str, token: Option<&str>) -> Vec<u8> {
         "POST {path} HTTP/1.1\r\nhost: localhost\r\n{token}content-length: {length}\r\n\r\n{body}"
     )
     .into_bytes()
+}
+
+fn websocket(plan: &Plan, path: &str, token: Option<&str>) -> Vec<u8> {
+    let token = token.map_or(String::new(), |token| format!("cookie: token={token}\r\n"));
+    let mut bytes = format!(
+        "GET {path} HTTP/1.1\r\nhost: localhost\r\n{token}connection: upgrade\r\nupgrade: websocket\r\n\
+         sec-websocket-version: 13\r\nsec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
+    )
+    .into_bytes();
+    let json = to_json(&Value::Message(plan.request.clone())).to_string();
+    for _ in 0..plan.messages_per_call {
+        bytes.extend(TEXT_FRAME);
+        bytes.extend((json.len() as u64).to_be_bytes());
+        bytes.extend(NO_MASK);
+        bytes.extend(json.as_bytes());
+    }
+    bytes
 }

@@ -69,6 +69,7 @@ pub struct Plan {
     pub method: MethodDescriptor,
     /// Set if the call goes through the JSON gateway.
     pub rest_path: Option<&'static str>,
+    pub is_websocket: bool,
     pub request: DynamicMessage,
     pub has_token: bool,
     pub connections: usize,
@@ -149,6 +150,7 @@ impl Plan {
             messages_per_call,
             reading: one_of(rng, &readings),
             reconnects: rng.random_ratio(1, 4),
+            is_websocket: rest_path.is_some() && rng.random_ratio(1, 3),
         }
     }
 }
@@ -166,6 +168,7 @@ impl fmt::Display for Plan {
             self.reading
         )?;
         let traits = [
+            (self.is_websocket, "websocket"),
             (self.reconnects, "reconnects"),
             (!self.has_token, "no token"),
             (self.has_limits, "limits"),

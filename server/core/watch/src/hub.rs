@@ -17,7 +17,7 @@ use crate::{
     index::{Demand, Index, InterestId},
     memory::MemoryBudget,
     stream::{Stream, event_bytes},
-    watcher::{Interest, KeyReservations, Keys, Watcher, WatcherHandle},
+    watcher::{Interest, Keys, Watcher, WatcherHandle},
 };
 
 /// Maximum size of the events queued in a stream, in bytes. Beyond it the stream's watchers fall back to history. So a
@@ -26,10 +26,6 @@ const MAX_STREAM_BYTES: usize = 4 << 20;
 /// The default memory budget of all streams together, in bytes. Beyond it any stream with queued events counts as full,
 /// so each slow client adds at most one batch.
 const DEFAULT_BUDGET_BYTES: usize = 128 << 20;
-/// A watcher's keys count toward the memory budget if they have at least this many bytes.
-const MIN_LONG_KEY_BYTES: usize = 1 << 10;
-/// Long keys may use the memory budget divided by this number. Events need the rest.
-const LONG_KEYS_DIVISOR: usize = 2;
 /// Maximum number of changes, and bytes of their events, that pass through the hub at once. All streams wait for the
 /// hub's lock meanwhile, so watchers read a larger batch from history instead.
 const MAX_BATCH_CHANGES: usize = 32 << 10;
@@ -39,7 +35,6 @@ const NO_WATCHER: i64 = -1;
 
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
-const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
 /// Identifies a stream in the hub; never reused.
@@ -104,8 +99,6 @@ pub struct Hub {
     /// Watchers read a batch with more changes than this from history.
     max_batch_changes: usize,
     budget: MemoryBudget,
-    /// The memory that watchers' long keys hold.
-    long_key_budget: MemoryBudget,
     streams: FxHashMap<StreamId, Stream>,
     watchers: FxHashMap<WatcherHandle, Watcher>,
     /// Synced watchers.
@@ -130,7 +123,6 @@ impl Hub {
             max_stream_bytes: MAX_STREAM_BYTES,
             max_batch_changes: MAX_BATCH_CHANGES,
             budget: MemoryBudget::new(DEFAULT_BUDGET_BYTES),
-            long_key_budget: MemoryBudget::new(DEFAULT_BUDGET_BYTES / LONG_KEYS_DIVISOR),
             streams: FxHashMap::default(),
             watchers: FxHashMap::default(),
             index: Index::default(),
@@ -163,7 +155,6 @@ impl Hub {
     /// Sets the memory budget of all streams, in bytes. Beyond it, only streams without queued events get new events.
     pub fn set_memory_budget(&mut self, bytes: usize) {
         self.budget.limit = bytes;
-        self.long_key_budget.limit = bytes / LONG_KEYS_DIVISOR;
     }
 
     /// Opens a stream.
@@ -208,14 +199,8 @@ impl Hub {
         let existing_watcher = stream.watchers.get(&request.watch_id);
         let is_taken = existing_watcher
             .is_some_and(|handle| self.holds_compacted_ids || self.watchers.contains_key(handle));
-        let validated = validate_create(request, is_taken).and_then(|keys| {
-            Ok((
-                reserve_key_memory(&keys, &self.budget, &self.long_key_budget)?,
-                keys,
-            ))
-        });
-        let (reservations, keys) = match validated {
-            Ok(validated) => validated,
+        let keys = match validate_create(request, is_taken) {
+            Ok(keys) => keys,
             Err(reason) => {
                 self.reject_create(stream_id, reason);
                 return None;
@@ -235,7 +220,6 @@ impl Hub {
         };
 
         let mut watcher = Watcher::new(stream_id, id, keys, request);
-        watcher.key_reservations = reservations;
         watcher.is_synced = request.start_revision == 0 || request.start_revision > self.revision;
         watcher.next = Revision::start(match request.start_revision {
             0 => self.revision + 1,
@@ -636,21 +620,6 @@ fn validate_create(request: &WatchCreateRequest, is_taken: bool) -> Result<Keys,
         return Err(DUPLICATE_ID);
     }
     Ok(keys)
-}
-
-/// Reserves memory for a watcher's keys if they are long. Fails if the budget for long keys is already used up.
-fn reserve_key_memory(
-    keys: &Keys,
-    budget: &MemoryBudget,
-    long_key_budget: &MemoryBudget,
-) -> Result<Option<KeyReservations>, &'static str> {
-    match keys.byte_len() {
-        ..MIN_LONG_KEY_BYTES => Ok(None),
-        _ if long_key_budget.is_full() => Err(TOO_MANY_REQUESTS),
-        bytes => Ok(Some(
-            [budget, long_key_budget].map(|budget| budget.reserve(bytes)),
-        )),
-    }
 }
 
 fn header(revision: i64) -> Option<ResponseHeader> {

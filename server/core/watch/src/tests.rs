@@ -259,32 +259,6 @@ fn create_is_validated_as_in_etcd() {
 }
 
 #[test]
-fn long_keys_use_half_the_budget() {
-    let mut world = World::new();
-    world.hub.set_memory_budget(10_000);
-    let stream = world.hub.open_stream();
-    // Long keys may use 5,000 bytes, which is checked before each is added. So two keys of 3,000 are accepted and a
-    // third is refused. A short key is still accepted.
-    let long = watch(&"k".repeat(3000), "");
-    for expected in ["0@1 created", "1@1 created"] {
-        world.hub.create(stream, &long);
-        assert_eq!(world.take_outlines(stream), [expected]);
-    }
-    let refused = "-1@1 created canceled (etcdserver: too many requests)";
-    world.hub.create(stream, &long);
-    assert_eq!(world.take_outlines(stream), [refused]);
-    world.hub.create(stream, &watch("a", ""));
-    assert_eq!(world.take_outlines(stream), ["2@1 created"]);
-    assert!(!world.hub.is_full());
-    // Canceling a watcher frees its memory for others.
-    world.hub.cancel(stream, 0);
-    world.hub.create(stream, &long);
-    assert_eq!(world.take_outlines(stream), ["0@1 canceled", "3@1 created"]);
-    world.hub.close_stream(stream);
-    assert_eq!(world.hub.held_bytes(), 0);
-}
-
-#[test]
 fn falling_behind_over_budget_is_reported() {
     let mut world = World::new();
     world.hub.set_memory_budget(1000);

@@ -10,13 +10,10 @@ use proto::{
     mvccpb::event::EventType,
 };
 
-use crate::{hub::StreamId, memory::Reservation};
+use crate::hub::StreamId;
 
 /// Identifies a watcher in the hub; never reused.
 pub(crate) type WatcherHandle = u64;
-
-/// The memory of a watcher's long keys, reserved in both the total budget and the budget for long keys.
-pub(crate) type KeyReservations = [Reservation; 2];
 
 /// The keys that a watcher watches.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -53,8 +50,6 @@ pub(crate) struct Watcher {
     pub is_synced: bool,
     /// Whether it got no event since the last progress tick.
     pub is_idle: bool,
-    /// Reserves the memory of the watched keys, if they are long enough to matter.
-    pub key_reservations: Option<KeyReservations>,
 }
 
 impl Keys {
@@ -75,14 +70,6 @@ impl Keys {
                 lower,
                 upper: Some(request.range_end.clone()),
             }),
-        }
-    }
-
-    /// The length of the keys, in bytes.
-    pub fn byte_len(&self) -> usize {
-        match self {
-            Self::One(key) => key.len(),
-            Self::Range { lower, upper } => lower.len() + upper.as_ref().map_or(0, Bytes::len),
         }
     }
 
@@ -182,7 +169,6 @@ impl Watcher {
             next: Revision::NONE,
             is_synced: true,
             is_idle: true,
-            key_reservations: None,
         }
     }
 }

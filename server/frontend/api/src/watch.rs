@@ -10,6 +10,7 @@ use std::{
     vec,
 };
 
+use budget::Held;
 use bytes::Bytes;
 use futures::{FutureExt, future::Fuse};
 use limiter::{Account, LimitSlot};
@@ -76,7 +77,7 @@ impl<B: KvBackend> Watch for WatchService<B> {
         let watcher_limits = WatcherLimits {
             caller: Caller::from_request(&request),
             client_info: ClientInfo::from_request(&self.backend, &request),
-            limit_slots: HashMap::new(),
+            watchers: HashMap::new(),
             client_account: None,
         };
         let serve_stream = serve(
@@ -189,8 +190,8 @@ struct WatcherLimits {
     caller: Caller,
     /// Set if limits or the audit stream are enabled. Each new watcher is then intercepted like a call.
     client_info: Option<Box<ClientInfo>>,
-    /// For each watch ID, the slots that the watcher takes in the limits on watchers.
-    limit_slots: HashMap<i64, Vec<LimitSlot>>,
+    /// For each watch ID, the watcher's memory, and the slots that it takes in the limits on watchers.
+    watchers: HashMap<i64, (Held, Vec<LimitSlot>)>,
     /// The client's account, to which the bytes of responses are charged.
     client_account: Option<Arc<Account>>,
 }
@@ -214,7 +215,7 @@ impl WatcherLimits {
             }
             Some(RequestUnion::CancelRequest(cancel)) => {
                 watch.cancel(cancel.watch_id);
-                self.limit_slots.remove(&cancel.watch_id);
+                self.watchers.remove(&cancel.watch_id);
             }
             Some(RequestUnion::ProgressRequest(_)) => watch.progress(),
             None => {}
@@ -242,7 +243,17 @@ impl WatcherLimits {
                 .await
         };
         let created = permitted
-            .map(|permit| watch.create(request, permit))
+            .map(|permit| {
+                let key_bytes = request.key.len() + request.range_end.len();
+                let Ok(memory) = backend
+                    .budget()
+                    .hold_watcher(self.caller.client(), key_bytes)
+                else {
+                    watch.reject_create(&Error::TooManyRequests.to_string());
+                    return None;
+                };
+                Some((watch.create(request, permit)?, memory))
+            })
             .map_err(|refusal| match refusal {
                 Error::InvalidAuthToken | Error::AuthOldRevision | Error::UserEmpty => {
                     status::from_error(refusal)
@@ -250,28 +261,28 @@ impl WatcherLimits {
                 _ => status::from_error(Error::PermissionDenied),
             });
 
-        if let Some(call) = call {
-            // The first account is the client's. The new watcher keeps its slots until it is canceled.
-            let client_account = call.accounts().into_iter().next();
-            let limit_slots = call.end(created.as_ref().map(|_| &()));
-            if let (Ok(Some(id)), Some(client_account)) = (&created, client_account) {
-                self.limit_slots.insert(*id, limit_slots);
-                self.client_account = Some(client_account);
-            }
+        // The first account is the client's.
+        let client_account = call
+            .as_ref()
+            .and_then(|call| call.accounts().into_iter().next());
+        let limit_slots = call.map(|call| call.end(created.as_ref().map(|_| &())));
+        if let Some((id, memory)) = created? {
+            self.watchers
+                .insert(id, (memory, limit_slots.unwrap_or_default()));
+            self.client_account = client_account.or(self.client_account.take());
         }
-        created.map(drop)
+        Ok(())
     }
 
-    /// Charges a batch's bytes to the client, and releases the slots of watchers that the server has canceled.
+    /// Charges a batch's bytes to the client, and releases the watchers that the server has canceled.
     fn count_sent(&mut self, watch: &impl WatchHandle, batch: &[WatchResponse]) {
-        let Some(client_account) = &self.client_account else {
-            return;
-        };
-        client_account.count_sent(batch.iter().map(Message::encoded_len).sum());
+        if let Some(client_account) = &self.client_account {
+            client_account.count_sent(batch.iter().map(Message::encoded_len).sum());
+        }
         for response in batch.iter().filter(|response| response.canceled) {
             // A new watcher may already use the same ID.
             if !watch.has_watcher(response.watch_id) {
-                self.limit_slots.remove(&response.watch_id);
+                self.watchers.remove(&response.watch_id);
             }
         }
     }

@@ -60,6 +60,9 @@ const WRITE_OVERHEAD_BYTES: usize = 1 << 10;
 const BYTES_PER_CALL: usize = 32 << 10;
 /// The number of such calls with the smallest default budget. A smaller budget allows as many.
 const MIN_CALLS: usize = 8 << 10;
+/// A watcher counts this much, and its keys [`KEY_COPIES`] times: the hub, its index and the permission check keep them.
+const WATCHER_BYTES: usize = 512;
+const KEY_COPIES: usize = 4;
 /// Concurrent reads for each core. There are several, because a read may wait for the disk.
 const READS_PER_CORE: usize = 8;
 /// Concurrent large reads of one client: one for each core, and at least this many.
@@ -83,6 +86,7 @@ struct Pools {
     requests: Arc<Pool>,
     /// The part of `requests` whose callers wait for other callers, such as for a lock.
     blocked_requests: Arc<Pool>,
+    watchers: Arc<Pool>,
     writes: Arc<Pool>,
     read_threads: Arc<Pool>,
     /// The reads that may return a large response.
@@ -96,7 +100,7 @@ struct Pools {
 }
 
 impl Budget {
-    /// Divides `bytes` among requests, responses and events. Writes and threads have fixed limits of their own.
+    /// Divides `bytes` among requests, responses and events. Watchers, writes and threads have limits in addition.
     pub fn new(bytes: u64) -> Self {
         let eighth = usize::try_from(bytes / 8).unwrap_or(usize::MAX / 8);
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -104,6 +108,7 @@ impl Budget {
             calls: Pool::of((8 * eighth / BYTES_PER_CALL).max(MIN_CALLS)),
             requests: Pool::of(3 * eighth),
             blocked_requests: Pool::of(3 * eighth / 2),
+            watchers: Pool::of(4 * eighth),
             writes: Pool::of(MAX_PENDING_WRITE_BYTES),
             read_threads: Pool::of(READS_PER_CORE * cores),
             large_reads: Pool::with_reserve(cores.max(MIN_LARGE_READS), 1),
@@ -150,6 +155,15 @@ impl Budget {
             self.wait_for(pool, client, 0).await?;
         }
         Ok(write)
+    }
+
+    /// Counts a watcher until the guard is dropped.
+    ///
+    /// # Errors
+    /// The client has too many watchers.
+    pub fn hold_watcher(&self, client: Client, key_bytes: usize) -> Result<Held, Exhausted> {
+        let bytes = WATCHER_BYTES + KEY_COPIES * key_bytes;
+        self.pools.watchers.try_take(client, bytes).ok_or(Exhausted)
     }
 
     /// Waits for a thread that reads the store. Move the guard to the thread, which goes on if the call is canceled.

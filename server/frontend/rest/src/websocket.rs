@@ -1,6 +1,8 @@
 //! Websockets, as etcd's wsproxy serves them. Each message from the client is a line in the body of a POST. Each line
 //! of the response is a message to the client.
 
+use std::sync::Arc;
+
 use axum::{
     body::Body,
     extract::{
@@ -9,6 +11,7 @@ use axum::{
     },
     response::{IntoResponse, Response},
 };
+use budget::Connection;
 use bytes::{Bytes, BytesMut};
 use futures::{
     SinkExt, StreamExt,
@@ -103,6 +106,7 @@ fn cookie_token(request_headers: &HeaderMap) -> Option<String> {
 /// Passes messages between a websocket and a gateway call until either ends.
 async fn proxy(gateway: Gateway, call: Request<()>, socket: WebSocket) {
     let (mut to_client, from_client) = socket.split();
+    let connection = call.extensions().get::<Arc<Connection>>().cloned();
     let (line_sender, line_receiver) = mpsc::channel(BUFFERED_MESSAGES);
     let body = Body::from_stream(ReceiverStream::new(line_receiver).map(Ok::<_, std::io::Error>));
     // The body lasts as long as the socket, so the call must not wait for its end.
@@ -111,7 +115,7 @@ async fn proxy(gateway: Gateway, call: Request<()>, socket: WebSocket) {
         () = forward_requests(from_client, line_sender) => {}
         () = async {
             let response = gateway.call(call.map(|()| body), discard_trailing_bytes).await;
-            forward_responses(response.into_body(), &mut to_client).await;
+            forward_responses(response.into_body(), connection, &mut to_client).await;
         } => {}
     }
     // Closing fails if the client has already disconnected.
@@ -145,9 +149,14 @@ async fn forward_requests(
     }
 }
 
-/// Sends each line of the response body to the client as one message.
-async fn forward_responses(mut body: Body, to_client: &mut SplitSink<WebSocket, Message>) {
+/// Sends each line of the response body to the client as one message. It counts for the `connection` until it is sent.
+async fn forward_responses(
+    mut body: Body,
+    connection: Option<Arc<Connection>>,
+    to_client: &mut SplitSink<WebSocket, Message>,
+) {
     let mut unsent = BytesMut::new();
+    let count = |bytes| connection.as_ref()?.count_response(bytes);
     while let Some(Ok(frame)) = body.frame().await {
         let Ok(data) = frame.into_data() else {
             continue;
@@ -155,11 +164,13 @@ async fn forward_responses(mut body: Body, to_client: &mut SplitSink<WebSocket, 
         unsent.extend_from_slice(&data);
         while let Some(end) = unsent.iter().position(|byte| *byte == b'\n') {
             let line = unsent.split_to(end + 1);
+            let _unread = count(line.len());
             if !send_line(&line[..end], to_client).await {
                 return;
             }
         }
     }
+    let _unread = count(unsent.len());
     send_line(&unsent, to_client).await;
 }
 
