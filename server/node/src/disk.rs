@@ -210,7 +210,7 @@ impl Watcher {
         // Measure the temporary files before the free space. If one is deleted in between, the sum below is too high until
         // the next check, which is harmless. In the other order it would be too low.
         let snapshot_bytes = shared.snapshots.pending_bytes(published.applied.index)?;
-        let temporary_bytes = snapshot_bytes + policy.engines.spare_bytes()?;
+        let temporary_bytes = snapshot_bytes + policy.engines.spare_bytes(&shared.engine.load())?;
         let engine_bytes = shared.engine.load().disk_bytes();
         // The space of a pending snapshot is free again after its installation.
         let free_after_install = free_bytes(&policy.member_folder)? + temporary_bytes;

@@ -117,7 +117,8 @@ pub(crate) async fn track_call(
         open_call: None,
     };
     let connection = connection_of(request.extensions());
-    let opened = connection.map(|connection| connection.begin_call(!is_unary));
+    let opened =
+        connection.map(|connection| connection.begin_call(METHODS[method_index].is_lasting()));
     match opened.transpose() {
         Ok(open_call) => call.open_call = open_call,
         Err(exhausted) => {

@@ -70,6 +70,17 @@ pub(crate) struct Method {
     pub served_by: ServedBy,
 }
 
+impl Method {
+    /// Whether its calls can pile up, while they wait for events or for other callers.
+    pub fn is_lasting(&self) -> bool {
+        match self.name {
+            "Lock" | "Campaign" => true,
+            "LeaseKeepAlive" => false,
+            _ => self.kind != UNARY,
+        }
+    }
+}
+
 const fn method(
     service: &'static str,
     name: &'static str,

@@ -240,19 +240,20 @@ impl Connection {
             .map_or_else(|| "unix".to_owned(), |address| address.to_string())
     }
 
-    /// Counts a call as open. A first call that is no stream is never refused, because it may prove that the connection
-    /// belongs to another client than its address.
+    /// Counts a call as open. One that `is_lasting` waits for events or for other callers. A first call that does not is
+    /// never refused, because it may prove that the connection belongs to another client than its address.
     ///
     /// # Errors
     /// The client has too many open calls.
-    pub fn begin_call(self: &Arc<Self>, is_stream: bool) -> Result<OpenCall, Exhausted> {
-        let calls = &self.budget.pools.calls;
+    pub fn begin_call(self: &Arc<Self>, is_lasting: bool) -> Result<OpenCall, Exhausted> {
+        let (pools, client) = (&self.budget.pools, self.client());
         let is_first = !self.has_called.swap(true, Relaxed);
-        let held = if is_first && !is_stream {
-            calls.hold(self.client(), 1)
-        } else {
-            calls.try_take(self.client(), 1).ok_or(Exhausted)?
-        };
+        let held = match (is_lasting, is_first) {
+            (true, _) => pools.lasting_calls.try_take(client, 1),
+            (false, true) => Some(pools.calls.hold(client, 1)),
+            (false, false) => pools.calls.try_take(client, 1),
+        }
+        .ok_or(Exhausted)?;
         self.open_calls.fetch_add(1, Relaxed);
         Ok(OpenCall {
             connection: Arc::clone(self),
@@ -407,8 +408,10 @@ mod tests {
     fn leaked_streams_refuse_only_their_client() {
         let budget = Budget::new(64 << 20);
         let leaking = budget.add_connection(None);
-        let leaked: Vec<_> = std::iter::from_fn(|| leaking.begin_call(true).ok()).collect();
-        assert_eq!(leaked.len(), MIN_CALLS / 4 * 3);
+        // Lasting calls leave room for as many others.
+        let leaked: [Vec<_>; 2] = [true, false]
+            .map(|is_lasting| std::iter::from_fn(|| leaking.begin_call(is_lasting).ok()).collect());
+        assert_eq!(leaked.each_ref().map(Vec::len), [MIN_CALLS / 4 * 3; 2]);
 
         // A new connection from the same address may log in, and then has a share of its own.
         let new = budget.add_connection(None);

@@ -56,7 +56,7 @@ pub const LARGE_RESPONSE_BYTES: usize = 4 << 20;
 const MAX_PENDING_WRITE_BYTES: usize = 20 << 20;
 /// A write counts this much more than its bytes.
 const WRITE_OVERHEAD_BYTES: usize = 1 << 10;
-/// One stream or waiting call may be open for each this many bytes of the budget.
+/// One lasting call, and one other call, may be open for each this many bytes of the budget.
 const BYTES_PER_CALL: usize = 32 << 10;
 /// The number of such calls with the smallest default budget. A smaller budget allows as many.
 const MIN_CALLS: usize = 8 << 10;
@@ -83,6 +83,8 @@ pub struct Budget {
 #[derive(Debug)]
 struct Pools {
     calls: Arc<Pool>,
+    /// Apart from `calls`, so that a client with too many waiters can still unlock, and keep its leases.
+    lasting_calls: Arc<Pool>,
     requests: Arc<Pool>,
     /// The part of `requests` whose callers wait for other callers, such as for a lock.
     blocked_requests: Arc<Pool>,
@@ -104,8 +106,10 @@ impl Budget {
     pub fn new(bytes: u64) -> Self {
         let eighth = usize::try_from(bytes / 8).unwrap_or(usize::MAX / 8);
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let calls = (8 * eighth / BYTES_PER_CALL).max(MIN_CALLS);
         let pools = Arc::new(Pools {
-            calls: Pool::of((8 * eighth / BYTES_PER_CALL).max(MIN_CALLS)),
+            calls: Pool::of(calls),
+            lasting_calls: Pool::of(calls),
             requests: Pool::of(3 * eighth),
             blocked_requests: Pool::of(3 * eighth / 2),
             watchers: Pool::of(4 * eighth),
@@ -150,11 +154,11 @@ impl Budget {
     ) -> Result<Held, Exhausted> {
         let bytes = request_bytes.saturating_add(response_bytes);
         let bytes = bytes.min(MAX_PENDING_WRITE_BYTES) + WRITE_OVERHEAD_BYTES;
-        let write = self.wait_for(&self.pools.writes, client, bytes).await?;
+        // This wait comes first, so that no other write waits for a client that does not read.
         if let Some(pool) = self.pool_for_response(response_bytes) {
             self.wait_for(pool, client, 0).await?;
         }
-        Ok(write)
+        self.wait_for(&self.pools.writes, client, bytes).await
     }
 
     /// Counts a watcher until the guard is dropped.

@@ -84,6 +84,10 @@ impl Budget {
                 reserved.resize(bytes);
                 reserved
             }
+            // It only looked large, and would do so again. Its reservation bounds the number of such reads that wait.
+            Some(reserved) if reserved.is_of(&self.pools.large_responses) => {
+                pool.take(turn.client, bytes).await
+            }
             _ => pool.try_take(turn.client, bytes)?,
         });
         Some(turn)

@@ -130,8 +130,8 @@ impl Engines {
     ///
     /// # Errors
     /// The disk fails.
-    pub fn spare_bytes(&self) -> io::Result<u64> {
-        engine::spare_bytes(&self.folder).map_err(io::Error::other)
+    pub fn spare_bytes(&self, open: &RocksEngine) -> io::Result<u64> {
+        engine::spare_bytes(&self.folder, open.path()).map_err(io::Error::other)
     }
 }
 

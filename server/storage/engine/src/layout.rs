@@ -266,12 +266,17 @@ fn write_current_file(folder: &Path, name: &str) -> Result<(), OpenError> {
     write_atomically(&folder.join(CURRENT_FILE), folder, &format!("{name}\n"))
 }
 
+/// The folder of the database for a raft index.
+pub(crate) fn database_path(folder: &Path, index: u64) -> PathBuf {
+    folder.join(format!("{index:016x}"))
+}
+
 /// Creates a folder, with only a format file, for a database that is built beside the one in use for the raft `index`.
 /// First removes what an earlier attempt left.
 ///
 /// A crash at any step leaves a folder that the pointer does not name, which [`remove_unused`] removes.
 pub(crate) fn create_unused_database(folder: &Path, index: u64) -> Result<PathBuf, OpenError> {
-    let database = folder.join(format!("{index:016x}"));
+    let database = database_path(folder, index);
     if current_database(folder)?.as_ref() == Some(&database) {
         return Err(OpenError::InUse { path: database });
     }
@@ -335,13 +340,13 @@ fn list_unused(folder: &Path) -> Result<Vec<PathBuf>, OpenError> {
 }
 
 /// Disk usage in bytes of the databases that are not in use: one that is being built, and one that was replaced and
-/// still has readers.
+/// still has readers. The `open` one never counts, although the pointer does not name it between the parts of a batch.
 ///
 /// # Errors
 /// As [`check`].
-pub fn spare_bytes(folder: &Path) -> Result<u64, OpenError> {
+pub fn spare_bytes(folder: &Path, open: &Path) -> Result<u64, OpenError> {
     let mut bytes = 0;
-    for database in list_unused(folder)? {
+    for database in list_unused(folder)?.into_iter().filter(|path| path != open) {
         // Files, or the whole database, may disappear meanwhile.
         let files = fs::read_dir(database)
             .into_iter()
@@ -664,10 +669,10 @@ mod tests {
             clear(folder).unwrap();
             assert_eq!(describe_databases(folder), name);
         }
-        assert_eq!(spare_bytes(folder).unwrap(), 0);
+        assert_eq!(spare_bytes(folder, folder).unwrap(), 0);
         let next = create_unused_database(folder, 7).unwrap();
         fs::write(next.join("rows"), vec![1; 100_000]).unwrap();
-        assert!(spare_bytes(folder).unwrap() >= 100_000);
+        assert!(spare_bytes(folder, folder).unwrap() >= 100_000);
         switch_to(&next).unwrap();
         assert_eq!(describe_databases(folder), "7* ffffffffffffffff");
     }

@@ -18,8 +18,9 @@ use crate::{
     rocks::LOCK,
 };
 
-/// Databases are named by raft index, and no log reaches these. After a crash one of them is the database in use.
-const FALLBACK_INDEXES: [u64; 2] = [1 << 63 | 1, 1 << 63 | 2];
+/// Databases are named by raft index, and no log reaches this one. Fallbacks take the first free name from it on: after a
+/// crash an earlier one is the database in use, and readers keep it open even when it is replaced.
+const FIRST_FALLBACK_INDEX: u64 = 1 << 63 | 1;
 
 /// The state of the batch that is being written in parts, if there is one.
 #[derive(Default)]
@@ -61,11 +62,11 @@ impl RocksEngine {
     fn create_fallback(&self) -> Result<Fallback, OpenError> {
         let checkpoint = self.create_checkpoint()?;
         let folder = self.path().parent().unwrap_or(self.path());
-        let [first, second] = FALLBACK_INDEXES;
-        let path = match layout::create_unused_database(folder, first) {
-            Err(OpenError::InUse { .. }) => layout::create_unused_database(folder, second),
-            created => created,
-        }?;
+        let mut index = FIRST_FALLBACK_INDEX;
+        while layout::database_path(folder, index).exists() {
+            index += 1;
+        }
+        let path = layout::create_unused_database(folder, index)?;
 
         let lock_path = path.join(LOCK);
         let lock = File::create(&lock_path).and_then(|file| {
@@ -136,6 +137,10 @@ mod tests {
         engine.write(put("before")).unwrap();
         assert!(engine.write_part(&put("part")).unwrap());
         assert_eq!(value_in_checkpoint(), "before");
+        assert_eq!(
+            layout::spare_bytes(folder.path(), engine.path()).unwrap(),
+            0
+        );
         engine.write(put("last")).unwrap();
         assert_eq!(value_in_checkpoint(), "last");
         assert!(!folder.path().join("8000000000000001").exists());

@@ -298,7 +298,8 @@ impl RocksEngine {
         self.merger.request()
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    /// The folder of the database.
+    pub fn path(&self) -> &Path {
         self.queue.database().location.path()
     }
 
