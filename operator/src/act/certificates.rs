@@ -33,7 +33,14 @@ const TLS_SECRET_TYPE: &str = "kubernetes.io/tls";
 /// Common name of the client certificate for applications. With authentication enabled it is their user name.
 const CLIENT_COMMON_NAME: &str = "client";
 /// All files that a CA's Secret may hold: the signing CA, its successor during a rotation, and still trusted old CAs.
-const CA_FILES: [&str; 5] = ["tls.crt", "tls.key", "next.crt", "next.key", "old.crt"];
+const CA_FILES: [&str; 6] = [
+    "tls.crt",
+    "tls.key",
+    SIGNING_KEY,
+    "next.crt",
+    "next.key",
+    "old.crt",
+];
 
 /// A change to the Secret of a CA.
 struct CaSecretChange<'a> {

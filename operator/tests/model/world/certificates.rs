@@ -346,7 +346,7 @@ impl World {
             }
             let [key, sec1] =
                 ["tls.key", "ec.key"].map(|file| planner::pki::Key(secret_file(&secret, file)));
-            if !first.is_empty() && key.to_sec1() != Some(sec1) {
+            if !first.is_empty() && key.to_sec1().unwrap_or_default() != sec1 {
                 self.record_violation("ec.key is not the signing key".to_owned());
             }
             for file in ["tls.crt", "next.crt", "old.crt"] {
