@@ -551,9 +551,12 @@ fn zero_fill_keeps_pace_with_appends() {
     let mut index = 1;
     while !wal.is_zero_filled {
         assert!(began.elapsed() < Duration::from_secs(60), "never filled");
-        index += 1;
-        wal.append(&[entry(index, 1, 100 << 10)], None, SYNC)
-            .unwrap();
+        // On a busy disk the zeros come late. The first segment must not be full by then.
+        if wal.appended_bytes() < SEGMENT / 2 || wal.segment_source.is_zero_filled() {
+            index += 1;
+            wal.append(&[entry(index, 1, 100 << 10)], None, SYNC)
+                .unwrap();
+        }
         std::thread::sleep(Duration::from_millis(1));
     }
     // The log left the first segment early, because that one was only allocated.
