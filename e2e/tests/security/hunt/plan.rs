@@ -40,7 +40,7 @@ const WEIGHTS: [(u32, &str); 4] = [
     ),
 ];
 
-/// The default of `--max-request-bytes`, and of `--max-txn-ops`.
+/// The default limits of a request.
 const MAX_REQUEST_BYTES: usize = 1536 << 10;
 const MAX_TXN_OPS: usize = 128;
 /// The neighbour keeps to these windows of HTTP/2's flow control, because it never reads the server's updates.
@@ -238,7 +238,7 @@ fn draw_value(rng: &mut StdRng, field: &FieldDescriptor, key: &[u8], depth: usiz
         ("TTL", Kind::Int64) => Value::I64(one_of(rng, &[1, 1_000_000])),
         (_, Kind::Int64) => Value::I64(one_of(rng, &[0, 0, 0, 0, 0, 0, 0, 1])),
         (_, Kind::Uint64) => Value::U64(rng.random()),
-        (_, Kind::Uint32) => Value::U32(rng.random()),
+        (_, Kind::Uint32 | Kind::Fixed32) => Value::U32(rng.random()),
         ("keys", Kind::Bool) => Value::Bool(rng.random_ratio(3, 4)),
         (_, Kind::Bool) => Value::Bool(rng.random_ratio(1, 4)),
         (_, Kind::Enum(values)) => {
