@@ -81,7 +81,9 @@ impl<E: Etcd> Executor<'_, E> {
         let kind = match step {
             Step::Set(SetStep::CreateSet(_)) => Some(PodKind::Member),
             Step::Backup(step) => Some(match **step {
-                BackupStep::StartRestore { .. } | BackupStep::CheckPlacement(..) => PodKind::Member,
+                BackupStep::StartRestore { .. }
+                | BackupStep::CheckPlacement(..)
+                | BackupStep::AdvanceRestore(..) => PodKind::Member,
                 _ => PodKind::Backup,
             }),
             _ => None,

@@ -117,7 +117,31 @@ impl<E: Etcd> Executor<'_, E> {
     pub(crate) async fn create<K: Namespaced>(
         &self,
         observed: &Observed,
+        object: K,
+    ) -> Result<Outcome, Error> {
+        self.create_with(observed, object, post_params()).await
+    }
+
+    /// Fails as [`Self::create`] would, but changes nothing.
+    pub(crate) async fn try_create<K: Namespaced>(
+        &self,
+        observed: &Observed,
+        object: K,
+    ) -> Result<(), Error> {
+        let parameters = PostParams {
+            dry_run: true,
+            ..post_params()
+        };
+        self.create_with(observed, object, parameters)
+            .await
+            .map(drop)
+    }
+
+    async fn create_with<K: Namespaced>(
+        &self,
+        observed: &Observed,
         mut object: K,
+        parameters: PostParams,
     ) -> Result<Outcome, Error> {
         Common::of_kind(
             &observed.spec,
@@ -128,7 +152,6 @@ impl<E: Etcd> Executor<'_, E> {
         .add_to(object.meta_mut());
         let action = format!("create {} {}", K::kind(&()), object.name_any());
         let api: Api<K> = self.api(observed);
-        let parameters = post_params();
         let create = async {
             match api.create(&parameters, &object).await {
                 Ok(_) => Ok(true),

@@ -1,6 +1,6 @@
 //! Executes the steps of backups and restores, with one call each.
 
-use crds::{EtcdBackup, EtcdCluster, EtcdRestore, backup::Backup};
+use crds::{EtcdBackup, EtcdCluster, EtcdRestore, backup::Backup, requests::RestorePhase};
 use k8s_openapi::api::{
     apps::v1::Deployment,
     core::v1::{PersistentVolumeClaim, Pod},
@@ -133,6 +133,13 @@ impl<E: Etcd> Executor<'_, E> {
                 self.create(observed, pvc).await
             }
             Step::AdvanceRestore(member, preconditions, progress) => {
+                if progress
+                    .as_ref()
+                    .is_some_and(|next| next.phase == RestorePhase::Stopping && !next.is_bootstrap)
+                {
+                    self.check_member_is_admitted(observed, desired, *member)
+                        .await?;
+                }
                 let annotations = progress_annotations(observed, progress.as_ref());
                 let action = "record the progress of the restore";
                 self.annotate_pvc(action, observed, *member, preconditions, annotations)

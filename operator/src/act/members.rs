@@ -10,7 +10,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement},
 };
 use planner::{
-    desired::Desired,
+    desired::{Desired, certificates::Files},
     facts::{Facts, members::departing_members},
     names::{CLUSTER, CLUSTER_UID, MEMBER, Names, RECORD, SERVING_LABEL, TEMPLATE_SINCE},
     observed::Observed,
@@ -22,6 +22,25 @@ use super::{Executor, Outcome, api::with_preconditions};
 use crate::{Error, etcd::Etcd};
 
 impl<E: Etcd> Executor<'_, E> {
+    /// Fails if a quota or a policy would refuse an object that a new member needs besides its volumes.
+    pub(super) async fn check_member_is_admitted(
+        &self,
+        observed: &Observed,
+        desired: &Desired<'_>,
+        member: i64,
+    ) -> Result<(), Error> {
+        let record = new_record(&Facts::of(observed), member, Action::Run, None);
+        self.try_create(observed, desired.record(member, &record, None, None)?)
+            .await?;
+        if observed.names.tls_mode().has_certificates() {
+            self.try_create(observed, desired.certificates(member, &Files::new())?)
+                .await?;
+        }
+        let (serving, stopped) = (false, false);
+        let set = build_stateful_set(observed, desired, member, serving, stopped)?;
+        self.try_create(observed, set).await
+    }
+
     /// Executes a step for the ConfigMap with a member's bootstrap record.
     pub(super) async fn change_record(
         &self,

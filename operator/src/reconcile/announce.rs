@@ -271,10 +271,11 @@ impl<E: Etcd> Context<E> {
     /// Publishes an event for each new problem of the backups, and for each new gap in the archive.
     async fn announce_backups(&self, observed: &Observed, status: &EtcdClusterStatus) {
         let previous = observed.status.condition(condition::BACKUP_HEALTHY);
-        // `ArchiverStarting` and `AwaitingBase` get no warning, because they are normal while backups start.
+        // Some reasons are normal while backups start, or members restart. An outage has its own warning.
         if let Some(healthy) = status.condition(condition::BACKUP_HEALTHY)
             && healthy.status == "False"
-            && !["ArchiverStarting", "AwaitingBase"].contains(&healthy.reason.as_str())
+            && !["ArchiverStarting", "AwaitingBase", "ClusterUnreachable"]
+                .contains(&healthy.reason.as_str())
             && previous.is_none_or(|previous| previous.reason != healthy.reason)
         {
             let note = format!("{}: {}", healthy.reason, healthy.message);

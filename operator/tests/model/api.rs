@@ -702,7 +702,7 @@ impl Service<Request<Body>> for ModelApi {
                     ),
                 };
                 let (status_code, stored_object) = &response;
-                if *status_code < 300 {
+                if *status_code < 300 && query_parameter(query, "dryRun").is_empty() {
                     world.log_write(&description, stored_object);
                 }
                 encode(&response)

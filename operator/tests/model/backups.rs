@@ -392,7 +392,7 @@ fn disrupted_restore_leaves_one_cluster() {
 fn impossible_restore_stops_no_member() {
     // Each case: a request for a restore, and a part of the message with which it fails.
     type Case = (fn(&mut World), &'static str);
-    let cases: [Case; 5] = [
+    let cases: [Case; 8] = [
         (
             |world| request_restore(world, json!({ "to": { "time": TOO_EARLY } })),
             "does not have this moment",
@@ -416,6 +416,28 @@ fn impossible_restore_stops_no_member() {
                 request_restore(world, json!({ "to": {} }));
             },
             "exceeded quota",
+        ),
+        // It refuses an object of the restored member.
+        (
+            |world| {
+                world.refusal_predicate = Some(|resource, _| resource == "statefulsets");
+                request_restore(world, json!({ "to": {} }));
+            },
+            "no member was stopped",
+        ),
+        (
+            |world| {
+                world.refusal_predicate = Some(|_, object| object["kind"] == "ConfigMap");
+                request_restore(world, json!({ "to": {} }));
+            },
+            "no member was stopped",
+        ),
+        (
+            |world| {
+                world.give_bucket_to_stranger();
+                request_restore(world, json!({ "to": {}, "skipSafetyBackup": true }));
+            },
+            "backups of another cluster",
         ),
         (
             |world| {

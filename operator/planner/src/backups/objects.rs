@@ -195,6 +195,7 @@ impl Desired<'_> {
         let members = json!({ "topologyKey": "kubernetes.io/hostname", "labelSelector": { "matchLabels": names.pod_selector() } });
         builder.spec["affinity"]["podAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"] =
             json!([{ "weight": 100, "podAffinityTerm": members }]);
+        builder.spec["topologySpreadConstraints"] = json!(self.required_topologies());
         self.task_pod(&names.restore_pod(number), builder)
     }
 
@@ -214,6 +215,7 @@ impl Desired<'_> {
             );
         }
         builder.spec["affinity"] = to_json(&self.spec.pod.affinity);
+        builder.spec["topologySpreadConstraints"] = json!(self.required_topologies());
         builder.resources = Some(self.pod(number)["containers"][0]["resources"].clone());
         self.bare_pod(name, builder)
     }

@@ -8,13 +8,13 @@
 //! ```
 //!
 //! The first two phases change nothing in the old cluster. They detect a wrong bucket, key, time or size, and a member
-//! that no node would take. The point of
-//! no return is when the phase CuttingOver is recorded on the new PVC: before it no client reaches the new member, and
-//! after it no old member starts again.
+//! that no node or no quota would admit. The point of no return is when the phase CuttingOver is recorded on the new PVC:
+//! before it no client reaches the new member, and after it no old member starts again.
 
 pub(crate) mod prepare;
 pub(crate) mod switch;
 
+use contract::backup;
 use crds::{
     EtcdRestore,
     requests::{EtcdRestoreStatus, RestorePhase},
@@ -85,8 +85,17 @@ pub(crate) fn find_obstacle(facts: &Facts<'_>) -> Option<String> {
         .operation
         .as_ref()
         .is_some_and(|operation| operation.r#type == OperationType::Recover);
+    let is_foreign = observed
+        .backups
+        .report
+        .iter()
+        .flat_map(|report| &report.problems)
+        .any(|problem| problem.reason == backup::Reason::ArchiveNotOwned.name());
     let obstacle = if observed.spec.backup.is_none() {
         NO_BACKUP_MESSAGE
+    } else if is_foreign {
+        "the archive has the backups of another cluster: see the condition BackupHealthy. To copy that cluster's \
+         data, create a cluster with spec.bootstrap.restore"
     } else if observed.spec.hibernated {
         "the cluster is hibernated: set spec.hibernated to false first"
     } else if observed.original_namespace().is_some() {

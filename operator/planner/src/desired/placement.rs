@@ -64,4 +64,18 @@ impl Desired<'_> {
         }
         constraints
     }
+
+    /// The required constraints for a pod that stands in for the only member. They count no other pod, so they only
+    /// demand their labels of the node.
+    pub(crate) fn required_topologies(&self) -> Vec<TopologySpreadConstraint> {
+        let constraints = self.topology_spread().into_iter();
+        constraints
+            .filter(|constraint| constraint.when_unsatisfiable == "DoNotSchedule")
+            .map(|constraint| TopologySpreadConstraint {
+                label_selector: None,
+                match_label_keys: None,
+                ..constraint
+            })
+            .collect()
+    }
 }

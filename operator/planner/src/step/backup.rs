@@ -83,7 +83,8 @@ pub enum BackupStep {
     ReportRestore(Box<EtcdRestore>),
     /// Create the PVC of the member with this number, into which the backup is restored.
     BeginRestore(i64, Progress),
-    /// Record the next phase on that PVC. `None` turns it into an ordinary member PVC.
+    /// Record the next phase on that PVC. `None` turns it into an ordinary member PVC. Before the old members stop, it
+    /// fails unless the API server admits the objects of the new one.
     AdvanceRestore(i64, ObjectVersion, Option<Progress>),
     /// Remove the old cluster's ID from a retired PVC.
     ForgetClusterId(i64, ObjectVersion),

@@ -45,6 +45,14 @@ impl World {
         true
     }
 
+    /// Makes another cluster the owner of the archive.
+    pub fn give_bucket_to_stranger(&mut self) {
+        let records = &mut self.archive.bucket.records;
+        let mut writer = records.last().unwrap().writer.clone();
+        (writer.name, writer.uid) = ("other/db".to_owned(), "other".to_owned());
+        records.push(Record { writer, owns: true });
+    }
+
     /// Whether the archive refuses the cluster of this pod.
     pub(super) fn is_refused_by_bucket(&self, pod: &Value) -> bool {
         self.writer_of(pod)

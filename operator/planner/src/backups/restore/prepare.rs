@@ -265,9 +265,16 @@ impl Restore<'_> {
                 restored.warnings.extend(
                     earlier_moment_warning(self.facts).filter(|_| self.progress().is_bootstrap),
                 );
-                Some(self.advance(RestorePhase::Stopping, |progress| {
+                let stop = self.advance(RestorePhase::Stopping, |progress| {
                     progress.restored = Some(restored)
-                }))
+                });
+                // This step first asks the API server whether it admits the new member's objects.
+                Some(match observed.deferred.get(stop.name()) {
+                    Some(failed) if failed.refused.is_some() && self.request.is_some() => {
+                        self.fail_restore(&format!("no member was stopped: {}", failed.message))
+                    }
+                    _ => stop,
+                })
             }
             // A failure ends an EtcdRestore. The bootstrap of a new cluster, which has no request, is retried.
             (Some(Err(error)), Some(_)) => Some(self.fail_restore(&error.message)),
