@@ -69,6 +69,8 @@ pub struct Connection {
     /// The [`Client`] of the only user that has called on it.
     user: AtomicU64,
     has_called: AtomicBool,
+    /// Whether any request has arrived, also one that is not counted as a call.
+    is_used: AtomicBool,
     open_calls: AtomicUsize,
     /// Bytes of responses that the client has not read yet.
     unread_bytes: AtomicUsize,
@@ -105,6 +107,7 @@ impl Budget {
             origin: AtomicU64::new(Client::hashed(address).0),
             user: AtomicU64::new(NO_USER),
             has_called: AtomicBool::new(false),
+            is_used: AtomicBool::new(false),
             open_calls: AtomicUsize::new(0),
             unread_bytes: AtomicUsize::new(0),
             small_response_bytes: AtomicUsize::new(0),
@@ -134,7 +137,7 @@ impl Budget {
     }
 
     /// Call this when no further connection fits. If one client has a large part of all connections, closes the oldest
-    /// of them, and those without an open call first.
+    /// of them: first those that were never used, then those without an open call.
     pub fn make_room_for_connection(&self) {
         let open = self.open_connections();
         let total = open.len();
@@ -151,7 +154,12 @@ impl Budget {
             return;
         };
 
-        most.sort_by_cached_key(|connection| connection.open_calls.load(Relaxed) > 0);
+        most.sort_by_cached_key(|connection| {
+            (
+                connection.open_calls.load(Relaxed) > 0,
+                connection.is_used.load(Relaxed),
+            )
+        });
         let closed = &most[..total.div_ceil(CONNECTIONS_PER_CLOSED_ONE)];
         warn!(
             address = closed[0].address_text(),
@@ -210,6 +218,11 @@ impl Connection {
             NO_USER | SEVERAL_USERS => Client(self.origin.load(Relaxed)),
             user => Client(user),
         }
+    }
+
+    /// Records that a request has arrived.
+    pub fn mark_used(&self) {
+        self.is_used.store(true, Relaxed);
     }
 
     /// Records the name in its verified certificate.
@@ -428,10 +441,11 @@ mod tests {
         budget.make_room_for_connection();
         assert!(!few.iter().any(is_closed));
 
-        let many = [(); 3].map(|()| connect(&budget, "ann"));
+        let many = [(); 4].map(|()| connect(&budget, "ann"));
         let _stream = many[0].begin_call(true);
+        many[1].mark_used();
         budget.make_room_for_connection();
-        assert_eq!(many.each_ref().map(is_closed), [false, true, false]);
+        assert_eq!(many.each_ref().map(is_closed), [false, false, true, false]);
         assert!(!few.iter().any(is_closed));
     }
 }

@@ -74,6 +74,7 @@ impl Service {
     ) -> impl Future<Output = Response<Body>> + use<> {
         self.remote_end.add_to_extensions(request.extensions_mut());
         if let Some(connection) = &self.budget_account {
+            connection.mark_used();
             request.extensions_mut().insert(Arc::clone(connection));
         }
         let response = self.router.clone().oneshot(request);
@@ -96,6 +97,9 @@ impl http2::Service for Service {
     }
 
     fn call_hot(&self, head: &Head, body: &Bytes) -> Option<HotCall> {
+        if let Some(connection) = &self.budget_account {
+            connection.mark_used();
+        }
         let origin = Origin {
             remote: self.remote_end.remote.map(Remote),
             common_name: self.remote_end.user.as_ref(),
