@@ -74,6 +74,7 @@ impl Follower {
         if status.compared_revision.is_none() || (is_attempt_open && !status.is_prepared) {
             self.check_source_for_operator().await?;
             self.check_other_site().await?;
+            self.check_protection(&self.choose_voter().await?).await?;
         }
         let voter = self.choose_voter().await?;
         let is_verify_requested = self.progress.lock().is_verify_requested;

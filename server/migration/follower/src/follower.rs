@@ -89,6 +89,8 @@ pub struct Follower {
     pub(crate) source: Source,
     /// The same with the members that the flags do not name.
     pub(crate) whole_source: Mutex<Source>,
+    /// A client of the source without the certificate of `--cairn-follow-cert`; `None` without that flag.
+    pub(crate) without_certificate: Option<Members>,
     pub(crate) peers: peer::Client,
     ask_other_site: AskOtherSite,
     pub(crate) replica: SharedReplica,
@@ -164,6 +166,8 @@ impl Follower {
             },
             ..Progress::default()
         };
+        let mut stranger = follow.source.clone();
+        let without_certificate = stranger.certificate.take().map(|_| Members::new(&stranger));
         let follow = follow.clone();
         let client =
             Members::with_changing_password(move || with_password(&follow, "--cairn-follow"));
@@ -173,6 +177,7 @@ impl Follower {
             paths: DataPaths::of(config),
             whole_source: Mutex::new(source.clone()),
             source,
+            without_certificate: without_certificate.transpose()?,
             peers,
             ask_other_site,
             replica: SharedReplica::default(),

@@ -21,6 +21,7 @@ mod follower;
 mod load;
 mod operated;
 mod promote;
+mod protection;
 mod replica;
 mod routes;
 mod source;

@@ -346,6 +346,8 @@ flags! {
             "Memory budget in bytes for pending requests, responses and watch events; 0 means a quarter of the available memory.";
         "cairn-drain-when-unhealthy" Bool, "true", Works,
             "Send clients to the other members while this member is much slower than they are, cut off, or short of disk space.";
+        "cairn-allow-weaker-tls" Bool, "false", Works,
+            "Allow a cut-over although the followed etcd demands TLS or client certificates, and this member does not.";
         "cairn-drop-v2-keys" Bool, "false", Works,
             "Take over the data of etcd 3.4 or 3.5 although keys were written through its v2 API. Those keys are lost.";
         "cairn-follow" Text, "", Works,

@@ -180,6 +180,8 @@ pub struct Config {
     pub drop_v2_keys: bool,
     /// The etcd that this member copies before it serves.
     pub follow: Option<Follow>,
+    /// Whether the member may replace that etcd without demanding the TLS or the client certificates that it does.
+    pub allows_weaker_tls: bool,
     /// The settings for a standby cluster at another site, or for being one.
     pub site: Site,
     /// Whether fsync is disabled.
@@ -349,6 +351,7 @@ impl Config {
             force_new_cluster: flags.bool("force-new-cluster"),
             drop_v2_keys: flags.bool("cairn-drop-v2-keys"),
             follow: Follow::from_flags(flags, "cairn-follow")?,
+            allows_weaker_tls: flags.bool("cairn-allow-weaker-tls"),
             site: Site::from_flags(flags)?,
             unsafe_no_fsync: flags.bool("unsafe-no-fsync"),
             guard: Guard::from_flags(flags)?,

@@ -162,8 +162,11 @@ fn flags(
         lines.push("etcd's --auth-token, with its key files".to_owned());
     }
     lines.extend(certificate_names.map(|names| {
-        format!("a certificate of the same CA, for those of {names} that clients use")
+        format!("https:// in its client URLs, and a certificate of the same CA for those of {names} that clients use")
     }));
+    if settings.certificate.is_some() {
+        lines.push("--client-cert-auth and --trusted-ca-file, if etcd has them".to_owned());
+    }
     lines.push(
         "etcd's flags for auto-compaction and request limits, which this check cannot see"
             .to_owned(),
