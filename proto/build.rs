@@ -86,6 +86,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     config.field_attribute(".cairnpb.SiteStatus.failed_promotion", "#[serde(skip)]");
     let only_if_known = "#[serde(skip_serializing_if = \"Option::is_none\")]";
     config.field_attribute(".cairnpb.SiteStatus.needs_rejoin", only_if_known);
+    config.field_attribute(".cairnpb.SiteStatus.knows_other_site", only_if_known);
     if env::var_os("CARGO_FEATURE_GRPC").is_some() {
         let clients = tonic_prost_build::configure().build_server(false);
         let servers = tonic_prost_build::configure().build_client(false);

@@ -31,6 +31,7 @@ use state::Error;
 use succession::{
     Fence, Token,
     fork::{Relation, find_abandoned, find_successor, has_missed, relate, yield_to},
+    handover::Handover,
     text::{describe_newer_copy, describe_own_successor},
 };
 use tokio::time::{sleep, timeout};
@@ -67,6 +68,8 @@ pub(crate) struct Site {
     /// Whether the record names the next role.
     is_restarting: Mutex<bool>,
     other: Mutex<OtherSite>,
+    /// Describes a voter of this cluster that lacks the settings of the site.
+    missing_setting: Mutex<Option<String>>,
     /// The ID of a cluster that accepts writes at the other site, if only its archive shows that.
     archived_rival: Mutex<Option<String>>,
     /// The highest revision that the other site has shown. A restore may have raised it.
@@ -100,6 +103,7 @@ impl Site {
             cancellation: tokio::sync::RwLock::default(),
             is_restarting: Mutex::new(false),
             other: Mutex::default(),
+            missing_setting: Mutex::default(),
             archived_rival: Mutex::default(),
             other_revision: AtomicI64::new(0),
         })
@@ -233,10 +237,10 @@ pub(crate) async fn status(shared: &Shared) -> anyhow::Result<SiteStatus> {
         let doubled = rival.as_ref().map(|id| {
             format!("cluster {id} accepts writes at the other site too: stop one of the two")
         });
-        status.obstacle = find_migration_fence(&shared.published.load())
-            .or(doubled)
-            .or(blind)
-            .unwrap_or_default();
+        let blocker =
+            find_migration_fence(&shared.published.load()).or(site.missing_setting.lock().clone());
+        status.blocks_handover = blocker.is_some();
+        status.obstacle = blocker.or(doubled).or(blind).unwrap_or_default();
         status.rival = rival.unwrap_or_default();
         status.members = own_members(shared);
     }
@@ -326,7 +330,13 @@ pub(crate) async fn change(shared: Arc<Shared>, change: Change) -> anyhow::Resul
             let (keep_data, members) = (request.keep_data, own_members(&shared));
             restart_as(&shared, &Record::Clearing { keep_data, members })?;
         }
-        (Change::Fence(successor), None) => fence(&shared, &successor).await?,
+        (Change::Fence(successor), None) => {
+            changed
+                .warnings
+                .extend(check_demotion(&shared, &successor).await?);
+            fence(&shared, &successor).await?;
+        }
+        (Change::TakeOver(successor), None) => fence(&shared, &successor).await?,
         (Change::Unfence(request), None) => {
             unfence(&shared, request.force).await?;
             changed.warnings.extend(find_write_refusal(&shared));
@@ -440,6 +450,29 @@ fn find_write_refusal(shared: &Shared) -> Option<String> {
     });
     let full = find_full_quota(state.view.size_in_use(), shared.settings.quota_bytes);
     find_migration_fence(&state).or(alarm).or(full)
+}
+
+/// Refuses a demotion that no promotion could follow. Returns a warning if the successor cannot be asked.
+async fn check_demotion(shared: &Shared, successor: &str) -> anyhow::Result<Option<String>> {
+    let (own, answers) = (status(shared).await?, shared.site.remote.ask().await);
+    let others: Vec<_> = answers.statuses.iter().map(|(_, status)| status).collect();
+    // `fence` answers a repeated request, and one for this site. A standby up to 0.2.9 sends this one in its promotion.
+    if own.role() != SiteRole::Primary
+        || own.site == successor
+        || others.iter().any(|other| other.is_promoting)
+    {
+        return Ok(None);
+    }
+    let obstacles =
+        Handover::TwoSteps.find_obstacles(&[&own], successor, &others, answers.errors.len());
+    ensure!(
+        obstacles.is_empty(),
+        "{}. The primary is unchanged",
+        obstacles.join("; ")
+    );
+    Ok(others.is_empty().then(|| {
+        format!("site {successor} cannot be asked, so it is unchecked, and 'cairn standby cancel' needs --force")
+    }))
 }
 
 async fn fence(shared: &Arc<Shared>, successor: &str) -> anyhow::Result<()> {

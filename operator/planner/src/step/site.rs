@@ -20,7 +20,7 @@ impl SiteStep {
     /// The step's name, for logs and metrics.
     pub fn name(&self) -> &'static str {
         match self.change {
-            Change::Fence(_) => Self::DEMOTE,
+            Change::Fence(_) | Change::TakeOver(_) => Self::DEMOTE,
             Change::Unfence(_) => Self::CANCEL,
             Change::Supersede(_) => "FenceMember",
             Change::Promote(_) | Change::Resume(_) => Self::PROMOTE,

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use datadir::role::Record;
 use process::format_error;
 use proto::cairnpb::{FirstMember, Fork};
-use succession::fork::{
-    find_successor, find_successor_beside, first_revision, has_copy_of, has_source_of,
+use succession::{
+    fork::{find_successor, find_successor_beside, first_revision, has_copy_of, has_source_of},
+    handover::find_missing_setting,
 };
 use tokio::time::sleep;
 
@@ -18,9 +19,21 @@ use crate::shared::Shared;
 pub(crate) async fn watch(shared: Arc<Shared>) {
     loop {
         sleep(WATCH_INTERVAL).await;
-        if let Err(error) = look_for_successor(&shared).await {
+        let (looked, ()) = tokio::join!(look_for_successor(&shared), check_settings(&shared));
+        if let Err(error) = looked {
             return shared.fail_node(format_error(&error));
         }
+    }
+}
+
+/// A voter that was added without the settings of the site cannot report that itself, and no list of endpoints may have it.
+async fn check_settings(shared: &Shared) {
+    if let Some(transport) = shared
+        .transport()
+        .filter(|_| shared.site.check_primary().is_ok())
+    {
+        let voters = standby::ask_voters(transport.client(), &own_members(shared)).await;
+        *shared.site.missing_setting.lock() = find_missing_setting(&Vec::from_iter(&voters));
     }
 }
 

@@ -8,14 +8,16 @@ use client::Member;
 use futures::future::join_all;
 use process::format_error;
 use proto::cairnpb::{FirstMember, Fork, SiteRole, SiteStatus};
-use succession::fork::{SKIPPED_REVISIONS, find_successor};
+use succession::{
+    fork::{SKIPPED_REVISIONS, find_successor},
+    handover::{JOURNAL, find_missing_setting},
+};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    Standby,
-    feed::JOURNAL,
-    find_migration_fence,
+    Standby, find_migration_fence,
     hold::{PEER_TIMEOUT, REPORT_PATH, Report},
+    now,
     remote::{ClaimCheck, is_recent},
     run_blocking,
     standby::initial_cluster,
@@ -26,10 +28,16 @@ const MEMBERS_INTERVAL: Duration = Duration::from_secs(1);
 /// The same for the archive, whose requests are billed: after a success, and at most after a failure.
 const ARCHIVE_INTERVAL: Duration = Duration::from_secs(600);
 const MAX_ARCHIVE_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// The same for the heartbeat of the primary's archiver.
+const ARCHIVER_INTERVAL: Duration = Duration::from_secs(20);
 /// The same for the files that a restart reads.
 const RESTART_INTERVAL: Duration = Duration::from_secs(5);
 /// An idle primary and its archiver show far more often that they run.
 const MAX_SILENCE: Duration = Duration::from_secs(60);
+/// A larger difference of the clocks is reported. Heartbeats in the archive are judged by the reader's own clock.
+const MAX_CLOCK_DIFFERENCE_MILLIS: i64 = 3000;
+/// A smaller change of that difference needs no record.
+const CLOCK_TOLERANCE_MILLIS: i64 = 200;
 /// A store with less room below its quota counts as full.
 const MIN_FREE_BYTES: i64 = 4096;
 /// A forced promotion skips far more revisions, so a smaller lead of the other site needs no record.
@@ -41,6 +49,7 @@ pub(crate) struct Checks {
     members: Option<Result<(), String>>,
     archive: Option<Result<(), String>>,
     restart_failure: Option<String>,
+    is_archiver_silent: bool,
     /// The size of the primary's data, which a delayed copy has after a promotion.
     primary_bytes: i64,
 }
@@ -53,7 +62,14 @@ pub(crate) struct Mismatch {
 }
 
 impl Standby {
-    /// Why a promotion would fail now, or would be unsafe.
+    /// Why each planned promotion would be refused, whatever its flags.
+    pub(crate) fn find_blocker(&self) -> Option<String> {
+        self.find_refusal()
+            .or_else(|| find_migration_fence(&self.host.state()))
+            .or_else(|| self.progress.lock().checks.restart_failure.clone())
+    }
+
+    /// Why else a promotion may fail now, or would be unsafe.
     pub(crate) fn find_obstacle(&self, status: &SiteStatus) -> Option<String> {
         let checks = self.progress.lock().checks.clone();
         let failure = |result: Option<Result<(), String>>| {
@@ -74,14 +90,25 @@ impl Standby {
             && self.started_at.elapsed() > MAX_SILENCE
             && !self.has_contact(MAX_SILENCE);
         let silence = "its feed has been silent for a minute. Check the primary and its archiver";
+        let unclaimed = "the primary's archiver has been silent for a minute, so a claim would not stop the primary. \
+                         Start 'cairn backup run' there";
         replaced
             .or_else(|| is_silent.then(|| silence.to_owned()))
-            .or_else(|| self.find_refusal())
-            .or_else(|| find_migration_fence(&self.host.state()))
-            .or(checks.restart_failure)
             .or(failure(checks.archive).filter(|_| self.remote.has_archive()))
             .or(failure(checks.members))
+            .or_else(|| checks.is_archiver_silent.then(|| unclaimed.to_owned()))
             .or_else(|| lacks_hash.then(|| "it has not compared its hash yet".to_owned()))
+            .or_else(|| self.find_other_clock(status))
+    }
+
+    /// Without a route to the primary, only a time in the future shows that the clocks differ.
+    fn find_other_clock(&self, status: &SiteStatus) -> Option<String> {
+        let lead = self.following().clock_lead_millis.saturating_abs();
+        let difference = lead.max(status.current_at.saturating_sub(now()));
+        (difference > MAX_CLOCK_DIFFERENCE_MILLIS).then(|| {
+            let limit = MAX_CLOCK_DIFFERENCE_MILLIS / 1000;
+            format!("its clock differs from the primary's by more than {limit} s. Synchronize the clocks of both sites")
+        })
     }
 
     /// Why a cluster with this member would accept no writes.
@@ -140,6 +167,18 @@ impl Standby {
                 checked_at = Instant::now();
             }
             sleep(MEMBERS_INTERVAL).await;
+        }
+    }
+
+    /// The archiver tells its cluster of a claim. A primary without a site name writes no heartbeat.
+    pub(crate) async fn keep_checking_archiver(&self) -> anyhow::Result<Infallible> {
+        loop {
+            sleep(ARCHIVER_INTERVAL).await;
+            if let Ok((_, beat)) = self.remote.current_history().await {
+                let age = self.primary_now().saturating_sub(beat.time);
+                self.progress.lock().checks.is_archiver_silent =
+                    beat.time > 0 && age > MAX_SILENCE.as_millis() as i64;
+            }
         }
     }
 
@@ -216,7 +255,8 @@ impl Standby {
 
     /// An open journal proves neither that a new login works, nor that the primary would notice its successor.
     async fn check_other_site(&self) -> anyhow::Result<()> {
-        let answers = self.remote.ask().await;
+        let (asked_at, answers) = (now(), self.remote.ask().await);
+        self.note_clock(&answers.statuses, asked_at)?;
         for (_, status) in &answers.statuses {
             self.note_revision(status.revision)?;
             self.note_successor(status.successor.as_slice()).await?;
@@ -229,6 +269,13 @@ impl Standby {
         );
         let primary = self.members_of_source(answers.statuses);
         self.measure_primary(&primary).await;
+        // On Kubernetes a standby is created first, and is ready before its primary gets a name.
+        let statuses: Vec<_> = primary.iter().map(|(_, status)| status).collect();
+        let needs_name =
+            self.config.guard.is_none() || statuses.iter().any(|own| !own.site.is_empty());
+        if let Some(missing) = find_missing_setting(&statuses).filter(|_| needs_name) {
+            bail!(missing);
+        }
         if let Some((_, status)) = primary.first() {
             ensure!(status.has_leader, "the primary has no leader");
             ensure!(
@@ -243,6 +290,28 @@ impl Standby {
             );
         }
         Ok(())
+    }
+
+    /// Measures the clock of the member that stamps the journal. It was read between `asked_at` and now, so a slow answer
+    /// only leaves the last measurement as it is.
+    fn note_clock(&self, answers: &[(Member, SiteStatus)], asked_at: i64) -> anyhow::Result<()> {
+        let endpoint = self.progress.lock().journal_endpoint.clone();
+        let sender = answers
+            .iter()
+            .find(|(member, _)| member.endpoint == endpoint);
+        let Some((_, status)) = sender
+            .or(answers.first())
+            .filter(|(_, status)| status.clock > 0)
+        else {
+            return Ok(());
+        };
+        let (least, most) = (status.clock - now(), status.clock - asked_at);
+        self.remember(|following| {
+            let lead = following.clock_lead_millis.max(least).min(most);
+            if (lead - following.clock_lead_millis).abs() > CLOCK_TOLERANCE_MILLIS {
+                following.clock_lead_millis = lead;
+            }
+        })
     }
 
     async fn check_own_site(&self) -> anyhow::Result<()> {
@@ -383,10 +452,26 @@ async fn ask_members(
     site: &str,
     members: &[FirstMember],
 ) -> Vec<Option<Report>> {
-    let ask = async |member: &FirstMember| {
-        let body = timeout(PEER_TIMEOUT, peers.get(&member.peer_urls, REPORT_PATH)).await;
-        let report: Report = serde_json::from_slice(&body.ok()??).ok()?;
-        (report.status.member == member.name && report.status.site == site).then_some(report)
+    let ask = async |member| {
+        ask_member(peers, member)
+            .await
+            .filter(|report| report.status.site == site)
     };
     join_all(members.iter().map(ask)).await
+}
+
+/// The statuses of those members that answer, whichever site they name.
+pub async fn ask_voters(peers: &peer::Client, members: &[FirstMember]) -> Vec<SiteStatus> {
+    let reports = join_all(members.iter().map(|member| ask_member(peers, member))).await;
+    reports
+        .into_iter()
+        .flatten()
+        .map(|report| report.status)
+        .collect()
+}
+
+async fn ask_member(peers: &peer::Client, member: &FirstMember) -> Option<Report> {
+    let body = timeout(PEER_TIMEOUT, peers.get(&member.peer_urls, REPORT_PATH)).await;
+    let report: Report = serde_json::from_slice(&body.ok()??).ok()?;
+    (report.status.member == member.name).then_some(report)
 }

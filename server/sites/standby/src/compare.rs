@@ -5,10 +5,11 @@ use std::{convert::Infallible, time::Duration};
 use archive::KeysHash;
 use engine::RocksSnapshot;
 use proto::cairnpb::SiteStatus;
+use succession::handover::JOURNAL;
 use tokio::time::sleep;
 use tracing::{error, info};
 
-use crate::{Standby, feed::JOURNAL, run_blocking};
+use crate::{Standby, run_blocking};
 
 /// The time between two comparisons. Each makes a member of the primary read all keys.
 const INTERVAL: Duration = Duration::from_secs(3600);

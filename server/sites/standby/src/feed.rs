@@ -15,6 +15,7 @@ use proto::{
 };
 use succession::{
     fork::{Relation, find_successor, relate},
+    handover::JOURNAL,
     history,
 };
 use tokio::time::{sleep, timeout};
@@ -25,8 +26,7 @@ use crate::{
     Standby, archive_feed::Polls, ask_neighbours, describe_with_digest, standby::Interruption,
 };
 
-/// The names of the feeds.
-pub(crate) const JOURNAL: &str = "journal";
+/// The name of the other feed than [`JOURNAL`].
 pub(crate) const ARCHIVE: &str = "archive";
 
 /// The pause between two rounds in which the journal could not be read.
@@ -393,6 +393,7 @@ impl Standby {
             .as_ref()
             .context("there is no --cairn-remote")?;
         let endpoint = journal.endpoint.clone();
+        self.progress.lock().journal_endpoint.clone_from(&endpoint);
         info!(
             endpoint,
             index = journal.after.index,

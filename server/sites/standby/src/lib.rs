@@ -31,7 +31,7 @@ mod standby;
 mod status;
 mod times;
 
-pub use check::{ask_neighbours, find_full_quota};
+pub use check::{ask_neighbours, ask_voters, find_full_quota};
 pub use hold::{REPORT_PATH, announce, announcement_router};
 pub use log::Log;
 pub use remote::{Remote, SILENCE, is_recent};

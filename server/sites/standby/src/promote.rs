@@ -23,6 +23,7 @@ use succession::{
     Fence, Token,
     agreement::{self, Ballot, Outcome},
     fork::{descends_from, find_successor},
+    handover::Handover,
     history,
 };
 use tokio::time::{Instant, sleep, timeout};
@@ -31,7 +32,6 @@ use tracing::{info, warn};
 
 use crate::{
     Standby,
-    feed::JOURNAL,
     hold::{self, Goal, HOLD_TIMEOUT, PEER_TIMEOUT, POLL_INTERVAL, Report, Request},
     remote::{WITHOUT_CLAIM_HINT, within_timeout},
     role::new_cluster,
@@ -39,8 +39,6 @@ use crate::{
 
 /// Maximum number of members of a new cluster.
 const MAX_MEMBERS: usize = 15;
-/// A switchover needs members that lag less. An idle primary confirms its last entry once a second.
-const MAX_SWITCHOVER_LAG_MILLIS: i64 = 3000;
 /// How long members get for the last entries: in a switchover, whose fence is then lifted, and otherwise.
 const SWITCHOVER_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -203,7 +201,7 @@ impl Attempt<'_> {
                 let token = match self.find_claimed_token(earlier_claim.as_ref()) {
                     Some(token) => token,
                     None => {
-                        self.check_switchover()?;
+                        self.check_switchover().await?;
                         match self.fence().await? {
                             Fencing::Raised(token) => token,
                             Fencing::Failed(reason) | Fencing::Unreachable(reason) => bail!(reason),
@@ -367,26 +365,31 @@ impl Attempt<'_> {
     }
 
     /// Refuses a switchover that would pause writes for long, or has no proof that the copies are right.
-    fn check_switchover(&self) -> anyhow::Result<()> {
-        let find_obstacle = |(member, Report { status, .. }): &(FirstMember, Report)| {
-            let obstacle = match () {
-                () if status.differs => "has another hash than the primary".to_owned(),
-                () if status.is_loading || status.index == 0 => "is loading a copy".to_owned(),
-                () if status.feed != JOURNAL => {
-                    format!("does not follow the journal: {}", status.problem)
-                }
-                () if status.lag_millis > MAX_SWITCHOVER_LAG_MILLIS => {
-                    format!("is {} s behind", status.lag_millis / 1000)
-                }
-                () if status.compared_revision == 0 => "has not compared its hash yet".to_owned(),
-                () => return None,
-            };
-            Some(format!("member {} {obstacle}", member.name))
+    async fn check_switchover(&self) -> anyhow::Result<()> {
+        let (site, primary) = (
+            &self.standby.config.site.name,
+            self.standby.ask_primary().await,
+        );
+        let primary: Vec<_> = primary.iter().map(|(_, status)| status).collect();
+        let own: Vec<_> = self
+            .reserved
+            .iter()
+            .map(|(_, report)| &report.status)
+            .collect();
+        let find = |way: Handover| {
+            way.find_obstacles(&primary, site, &own, self.members.len() - own.len())
         };
-        let obstacles: Vec<String> = self.reserved.iter().filter_map(find_obstacle).collect();
+        let obstacles = find(Handover::Switchover);
+        let advice = if find(Handover::TwoSteps).is_empty() {
+            format!(
+                ". Try again, or accept a longer pause: run 'cairn standby demote --successor {site}' at the primary"
+            )
+        } else {
+            String::new()
+        };
         ensure!(
-            self.reserved.len() - obstacles.len() >= self.majority(),
-            "{}. The primary is unchanged. Try again, or accept a longer pause with 'cairn standby demote' and 'promote'",
+            obstacles.is_empty(),
+            "{}. The primary is unchanged{advice}",
             obstacles.join("; ")
         );
         Ok(())
@@ -425,12 +428,23 @@ impl Attempt<'_> {
 
         // A call that times out may still take effect.
         self.owns_fence = status.role() == SiteRole::Primary;
-        let change = Change::Fence(standby.config.site.name.clone());
-        match members
-            .with_call_timeout(HOLD_TIMEOUT / 3)
-            .change_site(member, change)
-            .await
+        let (members, site) = (
+            members.with_call_timeout(HOLD_TIMEOUT / 3),
+            &standby.config.site.name,
+        );
+        let mut fenced = members
+            .change_site(member, Change::TakeOver(site.clone()))
+            .await;
+        // A primary up to 0.2.9 knows only the request of a demotion, and makes no checks for it.
+        if fenced
+            .as_ref()
+            .is_err_and(|error| error.code() == Code::InvalidArgument)
         {
+            fenced = members
+                .change_site(member, Change::Fence(site.clone()))
+                .await;
+        }
+        match fenced {
             Ok(changed) => Ok(Fencing::Raised(changed.status.unwrap_or_default().token)),
             Err(error) if error.code() == Code::AlreadyExists => {
                 self.owns_fence = false;

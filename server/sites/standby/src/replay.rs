@@ -9,7 +9,7 @@ use state::journal::without_members;
 use succession::Fence;
 use tokio::time::{sleep, timeout};
 
-use crate::{Standby, now, run_blocking, times::Times};
+use crate::{Standby, run_blocking, times::Times};
 
 /// How often a delayed standby looks for entries that have become due.
 const DUE_INTERVAL: Duration = Duration::from_millis(100);
@@ -44,12 +44,12 @@ impl Standby {
     }
 
     fn last_due_index(&self, applied: u64) -> u64 {
-        let skips_delay = self.control.borrow().skips_delay;
+        let (skips_delay, now) = (self.control.borrow().skips_delay, self.primary_now());
         let mut progress = self.progress.lock();
         progress.times.forget_before(applied);
         match self.delay_millis() {
             delay if delay == 0 || skips_delay || progress.is_loading => u64::MAX,
-            delay => progress.times.index_at(now().saturating_sub(delay)),
+            delay => progress.times.index_at(now.saturating_sub(delay)),
         }
     }
 

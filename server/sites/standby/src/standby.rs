@@ -74,6 +74,8 @@ impl From<anyhow::Error> for Interruption {
 pub(crate) struct Progress {
     /// The name of the feed in use.
     pub feed: &'static str,
+    /// The endpoint whose journal was last read.
+    pub journal_endpoint: String,
     /// When a feed last showed that the primary runs.
     pub last_contact: Option<Instant>,
     /// The primary's last entry, as far as it is known.
@@ -199,6 +201,7 @@ impl Standby {
             result = self.keep_time() => result,
             result = self.keep_checking_members() => result,
             result = self.keep_checking_archive() => result,
+            result = self.keep_checking_archiver() => result,
             result = self.keep_checking_restart() => result,
         };
         let Err(error) = result;
@@ -271,6 +274,16 @@ impl Standby {
             .as_millis()
             .try_into()
             .unwrap_or(i64::MAX)
+    }
+
+    /// The time by the primary's clock, which has stamped the entries.
+    pub(crate) fn primary_now(&self) -> i64 {
+        let lead = self
+            .following
+            .lock()
+            .as_ref()
+            .map(|own| own.clock_lead_millis);
+        crate::now().saturating_add(lead.unwrap_or_default())
     }
 
     /// The record; an empty one once the member restarts.

@@ -8,7 +8,7 @@ use proto::{
     cairnpb::{SiteRole, SiteStatus},
     etcdserverpb::AlarmType,
 };
-use succession::{Fence, Owner, Token};
+use succession::{Fence, Owner, Token, handover::JOURNAL};
 
 use crate::{Standby, State, now, run_blocking};
 
@@ -29,6 +29,8 @@ pub async fn describe(
         term: state.applied.term,
         revision: state.view.revision(),
         histories: state.histories.to_vec(),
+        knows_other_site: Some(config.site.remote.is_some() || config.site.archive.is_some()),
+        clock: now(),
         ..SiteStatus::default()
     };
     run_blocking(move || {
@@ -98,7 +100,11 @@ impl Standby {
             .map(|kept| kept.abandons)
             .unwrap_or_default();
         status.has_returned = self.has_returned();
-        status.obstacle = self.find_obstacle(&status).unwrap_or_default();
+        let blocker = self.find_blocker();
+        status.blocks_handover = blocker.is_some();
+        status.obstacle = blocker
+            .or_else(|| self.find_obstacle(&status))
+            .unwrap_or_default();
         // The advice of a feed is wrong for a member that its own site has left behind.
         let is_left_behind = self
             .following()
@@ -112,7 +118,7 @@ impl Standby {
     }
 
     fn add_progress(&self, status: SiteStatus) -> SiteStatus {
-        let is_promoting = self.is_held();
+        let (is_promoting, primary_now) = (self.is_held(), self.primary_now());
         let received = self.log.extent().last_index();
         let progress = self.progress.lock();
         let current_at = progress.times.current_at(status.index);
@@ -125,7 +131,8 @@ impl Standby {
                 .max(received)
                 .saturating_sub(status.index),
             current_at: current_at.unwrap_or_default(),
-            lag_millis: current_at.map_or(since_start, |time| now().saturating_sub(time).max(0)),
+            lag_millis: current_at
+                .map_or(since_start, |time| primary_now.saturating_sub(time).max(0)),
             delay_millis: self.delay_millis(),
             compared_revision: progress.compared_revision,
             differs: progress.differs,
@@ -144,6 +151,7 @@ impl Standby {
             index: self.applied(),
             ..SiteStatus::default()
         });
+        let obstacle = self.find_blocker().or_else(|| self.find_obstacle(&status));
         let seconds = |millis: i64| millis as f64 / 1000.0;
         text.gauge(
             "cairn_standby_lag_seconds",
@@ -163,12 +171,12 @@ impl Standby {
         text.gauge(
             "cairn_standby_follows_journal",
             "Whether the entries come from the primary's journal.",
-            f64::from(status.feed == crate::feed::JOURNAL),
+            f64::from(status.feed == JOURNAL),
         );
         text.gauge(
             "cairn_standby_has_problem",
             "Whether a feed fails, or a promotion would; 'cairn standby status' shows why.",
-            f64::from(!status.problem.is_empty() || self.find_obstacle(&status).is_some()),
+            f64::from(!status.problem.is_empty() || obstacle.is_some()),
         );
         text.gauge(
             "cairn_standby_differs",

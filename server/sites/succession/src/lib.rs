@@ -6,7 +6,7 @@
 //!
 //! Owns: the [`Fence`] and the [`agreement`], also those of a migration, the token of a primary's last state ([`Token`]),
 //! where the log of a fork begins, and what a member does when it learns of a fork. [`history`] tells logs with one
-//! cluster ID apart.
+//! cluster ID apart. [`handover`] is the check before a planned fence.
 //!
 //! Must never know: sockets, files, clocks, or how a state is stored.
 //!
@@ -17,6 +17,7 @@
 pub mod agreement;
 mod fence;
 pub mod fork;
+pub mod handover;
 pub mod history;
 pub mod text;
 mod token;

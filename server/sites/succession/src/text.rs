@@ -6,7 +6,7 @@ use proto::cairnpb::{Fork, SiteRole, SiteStatus};
 use crate::fork::has_source_of;
 
 /// A standby is late if it lags this much more than its delay. The archive alone is about ten seconds behind.
-const MAX_LAG_MILLIS: i64 = 60_000;
+pub(crate) const MAX_LAG_MILLIS: i64 = 60_000;
 
 /// The member's role, as one lowercase word.
 pub fn role_name(status: &SiteStatus) -> String {

@@ -119,6 +119,8 @@ pub struct Following {
     pub has_returned: bool,
     /// Whether it has begun by setting its data aside. A folder of an earlier role knows nothing of later revisions.
     pub has_kept_data: bool,
+    /// How far the primary's clock is ahead of this member's. The lag needs it also while the primary is gone.
+    pub clock_lead_millis: i64,
 }
 
 impl Following {

@@ -18,6 +18,7 @@ use serde_json::json;
 use succession::{
     agreement::{check_one_cluster, majority, roll_of},
     fork::{find_abandoned, first_revision, has_copy_of, needs_kept_data},
+    handover::Handover,
     text::{describe_lag, find_problem, format_time, role_name},
 };
 use tokio::time::{Instant, sleep};
@@ -53,12 +54,11 @@ async fn run(members: &Members, answers: &SiteStatuses, task: &StandbyTask) -> a
     if let StandbyTask::Status { json } = task {
         return show(answers, *json);
     }
-    let (_, first) = &answers.statuses[0];
+    // The members have the advice for one of them that lacks the name.
+    let names = answers.statuses.iter().map(|(_, status)| &status.site);
+    let names: BTreeSet<_> = names.filter(|name| !name.is_empty()).collect();
     ensure!(
-        answers
-            .statuses
-            .iter()
-            .all(|(_, status)| status.site == first.site),
+        names.len() <= 1,
         "the endpoints are of more than one site: give only those of the site that is to change"
     );
 
@@ -66,6 +66,7 @@ async fn run(members: &Members, answers: &SiteStatuses, task: &StandbyTask) -> a
         StandbyTask::Status { .. } => {}
         StandbyTask::Demote(successor) => {
             let changed = change(members, answers, Change::Fence(successor.clone())).await?;
+            print_warnings(&changed);
             eprintln!(
                 "Writes have stopped. Give this token to 'cairn standby promote' at site {successor}, or run 'cairn standby cancel' here."
             );
@@ -119,10 +120,14 @@ async fn change(
             .any(|member| member.name == status.member),
         _ => false,
     };
-    let best = answers
-        .statuses
-        .iter()
-        .max_by_key(|(_, status)| (is_listed(status), status.index, status.has_leader));
+    let best = answers.statuses.iter().max_by_key(|(_, status)| {
+        (
+            !status.site.is_empty(),
+            is_listed(status),
+            status.index,
+            status.has_leader,
+        )
+    });
     let (member, _) = best.context("no member answers")?;
     let changed = members
         .with_call_timeout(CHANGE_TIMEOUT)
@@ -134,6 +139,12 @@ async fn change(
         }
         text => anyhow!(text),
     })
+}
+
+fn print_warnings(changed: &SiteChanged) {
+    for warning in &changed.warnings {
+        eprintln!("Warning: {}", printable(warning));
+    }
 }
 
 /// Succeeds only when the new primary serves.
@@ -168,10 +179,8 @@ async fn promote(
         Change::Promote(request),
     )
     .await?;
+    print_warnings(&changed);
     let fork = changed.fork.context("the member names no new cluster")?;
-    for warning in &changed.warnings {
-        eprintln!("Warning: {}", printable(warning));
-    }
 
     let deadline = Instant::now() + START_TIMEOUT;
     let impatient = members.with_call_timeout(POLL_TIMEOUT);
@@ -499,8 +508,35 @@ fn show(answers: &SiteStatuses, as_json: bool) -> anyhow::Result<()> {
             member.endpoint, status.cluster_id
         ));
     }
+    if problems.is_empty() {
+        problems = check_handovers(answers);
+    }
     if !problems.is_empty() {
         bail!(problems.join("\n"));
     }
     Ok(())
+}
+
+/// The obstacles on which the planned change to each standby would refuse. It notes those that need the two steps.
+fn check_handovers(answers: &SiteStatuses) -> Vec<String> {
+    let statuses = answers.statuses.iter().map(|(_, status)| status);
+    let (standbys, primary): (Vec<_>, Vec<_>) =
+        statuses.partition(|status| status.role() == SiteRole::Standby);
+    let sites: BTreeSet<&String> = standbys.iter().map(|status| &status.site).collect();
+    let check = |site: &String| {
+        let mut members = standbys.clone();
+        members.retain(|status| status.site == *site);
+        let way = Handover::of(members[0]);
+        if way == Handover::TwoSteps {
+            eprintln!(
+                "Site {} is delayed, or reads only the archive. So it takes over by 'cairn standby demote' and 'promote', \
+                 and not by a switchover.",
+                printable(site)
+            );
+        }
+        // An endpoint that does not answer is a problem already.
+        let absent = 0;
+        way.find_obstacles(&primary, site, &members, absent)
+    };
+    sites.into_iter().flat_map(check).collect()
 }
