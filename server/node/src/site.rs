@@ -26,7 +26,7 @@ use proto::{
     },
     etcdserverpb::{AlarmRequest, AlarmType, InternalRaftRequest, alarm_request::AlarmAction},
 };
-use standby::{Remote, Role, Standby, find_full_quota, find_migration_fence};
+use standby::{Rejoin, Remote, Role, Standby, find_full_quota, find_migration_fence};
 use state::Error;
 use succession::{
     Fence, Token,
@@ -243,6 +243,7 @@ pub(crate) async fn status(shared: &Shared) -> anyhow::Result<SiteStatus> {
         status.obstacle = blocker.or(doubled).or(blind).unwrap_or_default();
         status.rival = rival.unwrap_or_default();
         status.members = own_members(shared);
+        status.is_loading = site.remote.is_rejoining();
     }
     if let Some(fork) = site.successor.get() {
         status.set_role(SiteRole::Superseded);
@@ -304,32 +305,7 @@ pub(crate) async fn change(shared: Arc<Shared>, change: Change) -> anyhow::Resul
                 );
             }
         }
-        (Change::Rejoin(request), None) => {
-            let successor = shared
-                .site
-                .successor
-                .get()
-                .context("this is a primary that no site has replaced, so it keeps its data")?;
-            ensure!(
-                shared.site.has_name(),
-                "a standby needs --cairn-site and --cairn-remote: restart this member with them"
-            );
-            let checked = shared
-                .site
-                .remote
-                .check_rejoin(&successor.cluster_id, SiteRole::Superseded)
-                .await;
-            // Without a primary, the promotion of a neighbour's copy gives it the data.
-            if checked.is_err() && neighbours::find_copy(&shared, successor).await.is_none() {
-                ensure!(
-                    successor.site != shared.site.config.site.name,
-                    describe_own_successor(successor)
-                );
-                checked?;
-            }
-            let (keep_data, members) = (request.keep_data, own_members(&shared));
-            restart_as(&shared, &Record::Clearing { keep_data, members })?;
-        }
+        (Change::Rejoin(request), None) => rejoin(&shared, request.keep_data).await?,
         (Change::Fence(successor), None) => {
             changed
                 .warnings
@@ -354,6 +330,49 @@ pub(crate) async fn change(shared: Arc<Shared>, change: Change) -> anyhow::Resul
     }
     changed.status = Some(status(&shared).await?);
     Ok(changed)
+}
+
+/// Restarts a superseded member as a standby with a new copy.
+async fn rejoin(shared: &Shared, keep_data: bool) -> anyhow::Result<()> {
+    let Site {
+        config,
+        remote,
+        successor,
+        ..
+    } = &shared.site;
+    let successor = successor
+        .get()
+        .context("this is a primary that no site has replaced, so it keeps its data")?;
+    ensure!(
+        shared.site.has_name(),
+        "a standby needs --cairn-site and --cairn-remote: restart this member with them"
+    );
+    let own = status(shared).await?;
+    let Err(error) = remote
+        .check_rejoin(&successor.cluster_id, SiteRole::Superseded)
+        .await
+    else {
+        let rejoin = Rejoin {
+            config,
+            own,
+            log: None,
+            keep_data,
+        };
+        return rejoin
+            .run(remote, |record| restart_as(shared, record))
+            .await;
+    };
+
+    // Without a primary, the promotion of a neighbour's copy gives it the data.
+    if neighbours::find_copy(shared, successor).await.is_none() {
+        ensure!(
+            successor.site != own.site,
+            describe_own_successor(successor)
+        );
+        return Err(error);
+    }
+    let members = own.members;
+    restart_as(shared, &Record::Clearing { keep_data, members })
 }
 
 /// Restarts a superseded or fenced member as a standby with its own data, which a forced promotion can then use.

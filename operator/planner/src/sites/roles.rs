@@ -364,13 +364,20 @@ fn rejoin_or_return(facts: &Facts<'_>, spec: Option<&Replication>) -> Verdict {
     if spec.is_some_and(|spec| spec.role == DesiredRole::Standby)
         && observed.annotations.get(REJOIN) == Some(&site.cluster_id)
     {
-        let step = next_step(Some(Change::Rejoin(Rejoin { keep_data: true })));
+        // A member stays superseded until it has its copy, and all load at once.
+        let change = Change::Rejoin(Rejoin { keep_data: true });
+        let mut sites = observed.sites.iter();
+        let idle = sites.find(|(_, site)| site.successor.is_some() && !site.is_loading);
+        let step = match (unaware, idle) {
+            (None, Some((number, _))) => ask(facts, *number, change),
+            _ => next_step(None),
+        };
         return Verdict {
             stalled: refusal(facts, SiteStep::REJOIN, Reason::Superseded),
             ..Verdict::working(
                 step.unwrap_or(Step::Wait),
                 Reason::Rejoining,
-                "the members set their data aside, and copy the new primary",
+                "the members copy the new primary, and then set their data aside",
             )
         };
     }
@@ -411,7 +418,7 @@ fn rejoin_or_return(facts: &Facts<'_>, spec: Option<&Replication>) -> Verdict {
     }
 }
 
-/// If the primary is lost during a rejoin, the members first go back to the data that they have set aside.
+/// Members up to 0.2.9 set their data aside before they have a copy. If the primary is lost then, they go back to it.
 fn resume_kept_data(facts: &Facts<'_>, spec: &Replication) -> Option<Verdict> {
     let promotion = spec
         .promotion

@@ -271,6 +271,23 @@ fn superseded_data_is_set_aside_only_when_the_annotation_names_it() {
 }
 
 #[test]
+fn member_that_loads_its_copy_is_not_asked_to_rejoin_again() {
+    let mut observed = cluster(make_superseded);
+    spec(&mut observed).role = DesiredRole::Standby;
+    observed
+        .annotations
+        .insert(REJOIN.to_owned(), OWN_CLUSTER_ID_HEX.to_owned());
+    for number in observed.sites.keys().copied().collect::<Vec<_>>() {
+        assert!(matches!(
+            next_change(&mut observed),
+            Some(Change::Rejoin(_))
+        ));
+        observed.sites.get_mut(&number).unwrap().is_loading = true;
+    }
+    assert_eq!(next_change(&mut observed), None);
+}
+
+#[test]
 fn superseded_site_returns_only_when_the_spec_abandons_its_successor() {
     let mut observed = cluster(make_superseded);
     for (named, returns) in [(OWN_CLUSTER_ID_HEX, false), (OTHER_ID, true)] {

@@ -8,8 +8,8 @@ use std::{
 };
 
 use anyhow::{Context, anyhow, ensure};
-use archive::plan;
-use client::Member;
+use archive::{Archive, Base, Listing, plan};
+use client::{Member, Members};
 use contract::room;
 use datadir::{check_disk, database::Source, received};
 use peer::SnapshotForm;
@@ -19,7 +19,7 @@ use tracing::info;
 use crate::{Standby, archive_feed::position_in, run_blocking, standby::Interruption};
 
 /// The base while it is downloaded, in the folder for snapshots.
-const DOWNLOAD_FILE: &str = "primary.db";
+pub(crate) const DOWNLOAD_FILE: &str = "primary.db";
 
 impl Standby {
     /// Loads a base from one of these members of the primary, or else from the archive.
@@ -75,17 +75,8 @@ impl Standby {
             "downloading a base from the primary"
         );
         let load = async {
-            let mut chunks = members
-                .snapshot_of(member)
-                .await
-                .context("the primary sends no snapshot")?;
             let path = self.download_path();
-            let write_error = || format!("could not write {}", path.display());
-            let mut file = File::create(&path).with_context(write_error)?;
-            client::receive(&mut chunks, |chunk| {
-                file.write_all(&chunk.blob).with_context(write_error)
-            })
-            .await?;
+            download(members, member, &path).await?;
             self.install(&path).await
         };
         let spool = async {
@@ -126,20 +117,7 @@ impl Standby {
         let manifest = &base.manifest;
         drop(own);
 
-        // The journal is asked for the entry after the base, so its checksum is needed.
-        let (index, term) = (manifest.index, manifest.term);
-        let mut start = manifest.checksum.map(|checksum| Position {
-            index,
-            term,
-            checksum,
-        });
-        if start.is_none()
-            && let Some(name) = plan::chain(&listing.logs, index, term).first()
-        {
-            let object = archive.get_log(listing.history.id, name).await;
-            start = position_in(&object.map_err(anyhow::Error::from)?, index);
-        }
-        let start = start.context("the archive has no log after its newest base yet")?;
+        let (index, start) = (manifest.index, find_start(&archive, &listing, base).await?);
         self.update_record(|following| following.min_lease_ttl = manifest.min_lease_ttl)?;
         self.begin_load(start, manifest.bytes).await?;
 
@@ -156,8 +134,7 @@ impl Standby {
 
     /// Checks that a base of `bytes` fits, and makes the log continue after `start`.
     async fn begin_load(&self, start: Position, bytes: u64) -> Result<(), Interruption> {
-        let needed = bytes.saturating_add(room::free_bytes_to_install(bytes));
-        check_disk(&self.paths.folder, needed)?;
+        check_room(&self.paths.folder, bytes)?;
         self.progress.lock().is_loading = true;
         self.report(None);
 
@@ -176,12 +153,8 @@ impl Standby {
 
     /// Replaces the state with a downloaded base.
     async fn install(&self, download: &Path) -> anyhow::Result<()> {
-        let path = download.to_owned();
-        let index = run_blocking(move || Ok(Source::open(&path)?.last_index())).await?;
-        ensure!(
-            index >= self.log.extent().start,
-            "the member of the primary that sent the base lags behind"
-        );
+        let (path, start) = (download.to_owned(), self.log.extent().start);
+        let index = run_blocking(move || Ok(open_base(&path, start)?.last_index())).await?;
         if index <= self.applied() {
             return Ok(());
         }
@@ -198,4 +171,61 @@ impl Standby {
     fn download_path(&self) -> PathBuf {
         self.paths.snapshot_folder().join(DOWNLOAD_FILE)
     }
+}
+
+/// Checks that a base of `bytes` can be downloaded and imported.
+pub(crate) fn check_room(folder: &Path, bytes: u64) -> anyhow::Result<()> {
+    check_disk(
+        folder,
+        bytes.saturating_add(room::free_bytes_to_install(bytes)),
+    )
+    .map(drop)
+}
+
+pub(crate) async fn download(
+    members: &Members,
+    member: &Member,
+    path: &Path,
+) -> anyhow::Result<()> {
+    let mut chunks = members
+        .snapshot_of(member)
+        .await
+        .context("the primary sends no snapshot")?;
+    let write_error = || format!("could not write {}", path.display());
+    let mut file = File::create(path).with_context(write_error)?;
+    client::receive(&mut chunks, |chunk| {
+        file.write_all(&chunk.blob).with_context(write_error)
+    })
+    .await
+}
+
+/// Verifies a downloaded base for a log that begins after the entry `start`. It blocks.
+pub(crate) fn open_base(path: &Path, start: u64) -> anyhow::Result<Source> {
+    let base = Source::open(path)?;
+    ensure!(
+        base.last_index() >= start,
+        "the member of the primary that sent the base lags behind"
+    );
+    Ok(base)
+}
+
+/// The last entry of an archived base. The journal is asked for the entry after that, so its checksum is needed.
+pub(crate) async fn find_start(
+    archive: &Archive,
+    listing: &Listing,
+    base: &Base,
+) -> anyhow::Result<Position> {
+    let (index, term) = (base.manifest.index, base.manifest.term);
+    if let Some(checksum) = base.manifest.checksum {
+        return Ok(Position {
+            index,
+            term,
+            checksum,
+        });
+    }
+    let start = match plan::chain(&listing.logs, index, term).first() {
+        Some(name) => position_in(&archive.get_log(listing.history.id, name).await?, index),
+        None => None,
+    };
+    start.context("the archive has no log after its newest base yet")
 }

@@ -228,12 +228,14 @@ impl Standby {
         let (own, digest) = described.map_err(Interruption::Fatal)?;
         let members = self.following().members;
         let successor = find_successor(&own, forks).map(|fork| (fork, relate(&own, digest, fork)));
-        // The new primary may die before this member has its next copy.
         let keep_data = own.index > 0;
         let record = match successor {
             _ if own.index == 0 => Record::Clearing { keep_data, members },
             Some((fork, Relation::Equal)) => Record::Demoting(fork.clone(), members),
-            Some((_, Relation::Behind)) => Record::Clearing { keep_data, members },
+            Some((_, Relation::Behind)) => {
+                self.replace_copy(keep_data).await?;
+                return std::future::pending().await;
+            }
             Some((fork, Relation::Ahead)) => {
                 return Err(anyhow!(
                     "site {} was promoted at revision {}, and this copy may have later writes. Save them, and run 'cairn standby rejoin'",

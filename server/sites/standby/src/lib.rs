@@ -12,7 +12,7 @@
 //! Start reading at [`Standby::run`]. `feed.rs` chooses between the journal, `archive_feed.rs` and `base.rs`, and all
 //! append to `log.rs`. `promote.rs` leads a promotion, and `hold.rs` is each member's part in it. A role changes by a
 //! restart: the running member writes its record, and `role.rs` completes the change. `check.rs` finds what would
-//! stop a promotion.
+//! stop a promotion, and `rejoin.rs` replaces a member's data with a new copy.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -24,6 +24,7 @@ mod feed;
 mod hold;
 mod log;
 mod promote;
+mod rejoin;
 mod remote;
 mod replay;
 mod role;
@@ -34,6 +35,7 @@ mod times;
 pub use check::{ask_neighbours, ask_voters, find_full_quota};
 pub use hold::{REPORT_PATH, announce, announcement_router};
 pub use log::Log;
+pub use rejoin::Rejoin;
 pub use remote::{Remote, SILENCE, is_recent};
 pub use role::{Role, is_empty_beside_primary, prepare};
 pub use standby::{Host, Standby};

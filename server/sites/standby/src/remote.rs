@@ -3,6 +3,10 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -18,7 +22,7 @@ use succession::{
     history::{ids, is_same},
 };
 use tokio::{
-    sync::OnceCell,
+    sync::{OnceCell, RwLock},
     time::{sleep, timeout},
 };
 
@@ -51,6 +55,8 @@ pub struct Remote {
     /// Each key file, with the key that it had when it was last readable.
     keys: Mutex<Vec<(PathBuf, Key)>>,
     archive: OnceCell<Archive>,
+    /// Whether the member restarts with a new copy. It is locked for writing while that is loaded.
+    pub(crate) has_swapped: Arc<RwLock<AtomicBool>>,
 }
 
 impl Remote {
@@ -73,7 +79,14 @@ impl Remote {
             location: location.context("--cairn-remote-archive cannot be used")?,
             keys: Mutex::new(keys.context("--cairn-remote-archive-key-file cannot be used")?),
             archive: OnceCell::new(),
+            has_swapped: Arc::default(),
         })
+    }
+
+    /// Whether the member loads a new copy beside its data, or restarts with it.
+    pub fn is_rejoining(&self) -> bool {
+        let has_swapped = self.has_swapped.try_read().ok();
+        has_swapped.is_none_or(|has_swapped| has_swapped.load(Ordering::Relaxed))
     }
 
     /// The other site's endpoints, separated by commas.
@@ -265,10 +278,7 @@ impl Remote {
         } else if answers.statuses.is_empty() {
             self.has_recent_heartbeat().await
         } else {
-            // The survivor of a cluster without a quorum may lack what the copy has.
-            answers.statuses.iter().any(|(_, status)| {
-                matches!(status.role(), SiteRole::Primary | SiteRole::Fenced) && status.has_leader
-            })
+            answers.statuses.iter().any(|(_, status)| leads(status))
         };
         if !has_source {
             check_no_refusal(&answers)?;
@@ -341,6 +351,11 @@ impl Remote {
         }
         Ok(())
     }
+}
+
+/// Whether a member can send a new copy. The survivor of a cluster without a quorum may lack what the old copy has.
+pub(crate) fn leads(status: &SiteStatus) -> bool {
+    matches!(status.role(), SiteRole::Primary | SiteRole::Fenced) && status.has_leader
 }
 
 /// Whether a heartbeat of this time was written within the last minute.

@@ -34,6 +34,8 @@ use crate::{
 
 /// What is appended to the name of a folder whose data is kept.
 const KEPT_SUFFIX: &str = ".superseded";
+/// The folder in the data directory that has a new copy until the swap.
+const DRAFT_FOLDER: &str = "cairn-next-copy";
 
 /// How a member starts.
 #[derive(Clone, Debug, Default)]
@@ -144,6 +146,10 @@ pub fn prepare(config: &Config) -> anyhow::Result<Role> {
         Some(Record::Demoting(fork, members)) => demote(&paths, &fork, members)?,
         Some(Record::Returning(following)) => leave_cluster(&paths, following)?,
         Some(Record::Clearing { keep_data, members }) => clear(&paths, keep_data, members)?,
+        Some(Record::Swapping {
+            keep_data,
+            following,
+        }) => swap(config, keep_data, following)?,
         Some(Record::Resuming(suffix)) => resume(config, &paths, &suffix)?,
         record => {
             let is_new = false;
@@ -280,9 +286,45 @@ fn clear(paths: &DataPaths, keep_data: bool, members: Vec<FirstMember>) -> anyho
     remove_data(paths, keep_data)?;
     Ok(Record::Standby(Following {
         members,
-        has_kept_data: keep_data,
         ..Following::default()
     }))
+}
+
+/// The settings whose paths are those of the copy that a member loads beside its data. Each folder is on the disk of the
+/// one that it replaces.
+pub(crate) fn draft_of(config: &Config) -> Config {
+    let (paths, mut draft) = (DataPaths::of(config), config.clone());
+    draft.data_dir.push(DRAFT_FOLDER);
+    draft.wal_dir = Some(match paths.log.strip_prefix(&paths.folder) {
+        Ok(inner) => DataPaths::of(&draft).folder.join(inner),
+        Err(_) => log::with_suffix(&paths.log, &format!(".{DRAFT_FOLDER}")),
+    });
+    draft
+}
+
+/// Removes what a load has left, unless the record relies on it.
+pub(crate) fn remove_draft(config: &Config) -> anyhow::Result<()> {
+    let is_needed = matches!(Record::read(config)?, Some(Record::Swapping { .. }));
+    ensure!(!is_needed, "the member must restart");
+    let draft = draft_of(config);
+    remove_folder(&log::folder(&DataPaths::of(&draft)))?;
+    remove_folder(&draft.data_dir)
+}
+
+fn swap(config: &Config, keep_data: bool, following: Following) -> anyhow::Result<Record> {
+    let (paths, draft) = (DataPaths::of(config), DataPaths::of(&draft_of(config)));
+    // The new log moves first. After a crash, its place shows whether the folders of the member are still the old ones.
+    if log::folder(&draft).exists() {
+        remove_data(&paths, keep_data)?;
+    }
+    for (new, place) in data_folders(&draft).iter().zip(data_folders(&paths)) {
+        if new.exists() {
+            failpoint::STANDBY_DURING_SWAP.hit();
+            rename(new, &place)?;
+            sync_folder(folder_of(new))?;
+        }
+    }
+    Ok(Record::Standby(following))
 }
 
 fn resume(config: &Config, paths: &DataPaths, suffix: &str) -> anyhow::Result<Record> {

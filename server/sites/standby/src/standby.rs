@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use archive::KeysHash;
 use config::Config;
 use datadir::{
@@ -17,7 +17,7 @@ use engine::RocksEngine;
 use parking_lot::Mutex;
 use process::format_error;
 use proto::{
-    cairnpb::{FirstMember, Promote, SiteRole},
+    cairnpb::{FirstMember, Promote, SiteRole, SiteStatus},
     raftpb::Entry,
 };
 use succession::fork::has_copy_of;
@@ -26,8 +26,8 @@ use tonic::async_trait;
 use tracing::{info, warn};
 
 use crate::{
-    Log, Remote, State, ask_neighbours, check::Checks, hold::Hold, remote::check_not_serving,
-    times::Times,
+    Log, Rejoin, Remote, State, ask_neighbours, check::Checks, hold::Hold,
+    remote::check_not_serving, role::remove_draft, times::Times,
 };
 
 /// The node that serves a standby's state, and applies entries to it.
@@ -149,6 +149,7 @@ impl Standby {
         );
         // A failure because of --wal-dir must come now, and not in a promotion.
         datadir::prepare_log_folder(&paths.log)?;
+        remove_draft(config)?;
         received::delete_received_in(&paths.snapshot_folder(), u64::MAX)
             .context("could not remove an interrupted download")?;
         Ok((
@@ -208,22 +209,50 @@ impl Standby {
         error
     }
 
-    /// Restarts with an empty copy.
+    /// Loads a new copy, and restarts with it.
     ///
     /// # Errors
-    /// A promotion is in progress, there is no primary, or the disk fails.
+    /// A promotion is in progress, no primary has a copy that is as new as this one, or the disk fails.
     pub async fn rejoin(&self, keep_data: bool) -> anyhow::Result<()> {
         let source = self.source();
-        if let Err(error) = self.remote.check_rejoin(&source, SiteRole::Standby).await {
-            // Without a primary, the promotion of a neighbour's copy gives it the data.
-            let neighbours =
-                ask_neighbours(&self.peers, &self.config.site.name, &self.members()).await;
-            let is_beside_copy = neighbours.iter().any(|status| has_copy_of(status, &source));
-            ensure!(self.has_returned() && is_beside_copy, error);
-        }
         ensure!(!self.is_held(), "a promotion is in progress");
+        let Err(error) = self.remote.check_rejoin(&source, SiteRole::Standby).await else {
+            return self.replace_copy(keep_data).await.map_err(|error| {
+                anyhow!("{}. If the primary is gone, run 'cairn standby promote --abandon {source}' here", format_error(&error))
+            });
+        };
+
+        // Without a primary, the promotion of a neighbour's copy gives it the data.
+        let neighbours = ask_neighbours(&self.peers, &self.config.site.name, &self.members()).await;
+        let is_beside_copy = neighbours.iter().any(|status| has_copy_of(status, &source));
+        ensure!(
+            self.has_returned() && is_beside_copy && !self.is_held(),
+            error
+        );
         let members = self.following().members;
         self.restart_as(&Record::Clearing { keep_data, members })
+    }
+
+    pub(crate) async fn replace_copy(&self, keep_data: bool) -> anyhow::Result<()> {
+        let Following {
+            members,
+            has_diverged,
+            ..
+        } = self.following();
+        let rejoin = Rejoin {
+            config: &self.config,
+            own: SiteStatus {
+                members,
+                ..self.status().await?
+            },
+            log: (!has_diverged).then_some(&self.log),
+            keep_data,
+        };
+        let restart_as = |record: &Record| {
+            ensure!(!self.is_held(), "a promotion is in progress");
+            self.restart_as(record)
+        };
+        rejoin.run(&self.remote, restart_as).await
     }
 
     /// Whether its data is that of its own former cluster, and no feed has shown that the primary continues it.
@@ -232,7 +261,7 @@ impl Standby {
         following.has_returned && following.has_diverged
     }
 
-    /// The data that it has set aside, while it has no copy.
+    /// The data that an earlier release has set aside, while the member has no copy.
     pub(crate) fn find_kept_data(&self) -> Option<KeptData> {
         (self.applied() == 0 && self.has_kept_data).then(|| find_kept_data(&self.config))?
     }
@@ -248,8 +277,10 @@ impl Standby {
         let kept = self
             .find_kept_data()
             .filter(|kept| kept.abandons == abandoned);
-        let kept =
-            kept.context("it has a copy by now, or no data to go back to. Look at its status")?;
+        let kept = kept.context(
+            "it has a copy, or no earlier release has left it without one. To go back to kept data, stop it, and swap \
+             the folders member and member.superseded",
+        )?;
         self.restart_as(&Record::Resuming(kept.suffix))
     }
 

@@ -136,7 +136,7 @@ impl Standby {
             delay_millis: self.delay_millis(),
             compared_revision: progress.compared_revision,
             differs: progress.differs,
-            is_loading: progress.is_loading,
+            is_loading: progress.is_loading || self.remote.is_rejoining(),
             is_promoting,
             problem: progress.problem.clone(),
             failed_promotion: progress.failed_promotion.clone(),

@@ -56,6 +56,13 @@ pub enum Record {
         /// The members of its own site.
         members: Vec<FirstMember>,
     },
+    /// Its data is removed, and the copy that it has loaded beside that takes its place.
+    Swapping {
+        /// Whether the data is only renamed.
+        keep_data: bool,
+        /// What it knows about the new copy.
+        following: Following,
+    },
     /// It has no copy, and goes back to the folders whose names end with this, and to their role.
     Resuming(String),
 }
@@ -117,7 +124,7 @@ pub struct Following {
     pub successor: Option<Fork>,
     /// Whether it has begun with the data of its own former cluster.
     pub has_returned: bool,
-    /// Whether it has begun by setting its data aside. A folder of an earlier role knows nothing of later revisions.
+    /// Whether a release up to 0.2.9 has set its data aside before it had a new copy.
     pub has_kept_data: bool,
     /// How far the primary's clock is ahead of this member's. The lag needs it also while the primary is gone.
     pub clock_lead_millis: i64,
@@ -177,6 +184,9 @@ impl Record {
         }
         | Self::Joining {
             keep_data: true, ..
+        }
+        | Self::Swapping {
+            keep_data: true, ..
         } = self
             && let Some(kept @ (Self::Standby(_) | Self::Superseded(_))) = Self::read(config)?
         {
@@ -198,7 +208,9 @@ pub fn match_record_to_data(config: &Config) -> anyhow::Result<()> {
     // A link to a disk that is not mounted is no deleted folder.
     let is_deleted = !folder.exists() && !folder.is_symlink();
     let changed = match Record::read(config)? {
-        Some(Record::Clearing { .. } | Record::Joining { .. }) => return Ok(()),
+        Some(Record::Clearing { .. } | Record::Joining { .. } | Record::Swapping { .. }) => {
+            return Ok(());
+        }
         _ if kept.exists() => fs::rename(&kept, &path).and_then(|()| sync_folder(&folder)),
         // The member would otherwise bootstrap an empty primary, whatever its flags and the other site say.
         Some(Record::Promoted | Record::Joined(_) | Record::Superseded(_))

@@ -44,7 +44,7 @@ pub enum StandbyTask {
         /// Whether the succession is not claimed in the archive.
         without_claim: bool,
     },
-    /// Begin again with an empty copy.
+    /// Replace the data with a new copy.
     Rejoin {
         /// Whether the old data stays in a folder.
         keep_data: bool,

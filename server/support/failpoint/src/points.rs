@@ -193,6 +193,10 @@ points! {
     SITE_AFTER_CLAIM = "siteAfterClaim";
     /// A member's next role is durable, and its data is that of the old role.
     SITE_AFTER_RECORD = "siteAfterRecord";
+    /// A member has loaded a new copy beside its data, and its record has the old role.
+    STANDBY_BEFORE_SWAP = "standbyBeforeSwap";
+    /// A member has set its old data aside, and a folder of its new copy is not in place yet.
+    STANDBY_DURING_SWAP = "standbyDuringSwap";
     /// A member's engine has the fork, and its log is that of the old role.
     SITE_AFTER_STATE = "siteAfterState";
     /// A member has the log of its new role, and its record says that the change is not complete.

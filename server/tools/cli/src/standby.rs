@@ -6,6 +6,7 @@ use std::{collections::BTreeSet, process::ExitCode, time::Duration};
 use anyhow::{Context, anyhow, bail, ensure};
 use client::{Member, Members, SiteStatuses, describe_status, is_unanswered};
 use config::{PromotionWay, Standby, StandbyTask};
+use futures::future::join_all;
 use process::{
     command::{self, BAD_CONNECTION, CommandError, FAILED},
     format_error,
@@ -30,6 +31,8 @@ use crate::{
 
 /// The timeout of a change. A promotion waits twice for up to a minute for the last entries.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(180);
+/// The timeout of a rejoin, which loads a whole copy. The member gives up a download that stalls.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// How long the command waits for the new role, and how often it looks.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -216,7 +219,8 @@ fn find_split(answers: &SiteStatuses) -> Option<String> {
     })
 }
 
-/// Takes a site without any copy back to the data that it has set aside. Returns the statuses afterwards, if it does.
+/// Takes a site that an earlier release has left without any copy back to the data that it has set aside. Returns the
+/// statuses afterwards, if it does.
 async fn resume_kept_data(
     members: &Members,
     answers: &SiteStatuses,
@@ -395,6 +399,7 @@ async fn rejoin(members: &Members, answers: &SiteStatuses, keep_data: bool) -> a
             None => status.has_returned.then_some(&status.cluster_id),
         })
         .collect();
+    let mut loading = Vec::new();
     for (member, status) in &answers.statuses {
         if awaited.iter().any(|id| has_copy_of(status, id)) {
             print(&format!(
@@ -410,16 +415,63 @@ async fn rejoin(members: &Members, answers: &SiteStatuses, keep_data: bool) -> a
             ));
             continue;
         }
-        let changed = members
+        eprintln!("{} loads a new copy beside its data.", member.endpoint);
+        loading.push(member);
+    }
+
+    let swap = async |member: &Member| {
+        let patient = members.with_call_timeout(REJOIN_TIMEOUT);
+        let changed = patient
             .change_site(member, Change::Rejoin(Rejoin { keep_data }))
             .await;
-        changed.map_err(|error| anyhow!(describe_status(member, &error)))?;
+        changed.map_err(|error| describe_status(member, &error))?;
         print(&format!(
-            "{} restarts as a standby, and loads a new copy.",
-            member.endpoint
+            "{} {}.",
+            member.endpoint,
+            wait_for_standby(members, member).await?
         ));
-    }
+        Ok(())
+    };
+    let results: Vec<Result<(), String>> = join_all(loading.into_iter().map(swap)).await;
+    let failures: Vec<String> = results.into_iter().filter_map(Result::err).collect();
+    ensure!(failures.is_empty(), failures.join("\n"));
     Ok(())
+}
+
+/// Waits until a member has restarted after its rejoin, and says what it has.
+async fn wait_for_standby(members: &Members, member: &Member) -> Result<String, String> {
+    let deadline = Instant::now() + START_TIMEOUT;
+    loop {
+        let answers = members.site_statuses().await;
+        let mut statuses = answers.statuses.iter();
+        let own = statuses.find(|(own, status)| {
+            own.endpoint == member.endpoint && status.role() == SiteRole::Standby
+        });
+        match own.map(|(_, status)| status) {
+            Some(own) if own.index == 0 => {
+                return Ok("is a standby, and has no copy yet".to_owned());
+            }
+            Some(own) if !own.is_loading => {
+                return Ok(format!(
+                    "is a standby, with a copy at revision {}",
+                    own.revision
+                ));
+            }
+            None if answers.is_login_refused => {
+                return Ok(
+                    "is a standby. Its copy has the primary's users, so log in as one of them"
+                        .to_owned(),
+                );
+            }
+            _ if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+            _ => {
+                return Err(format!(
+                    "{} has not restarted with its new copy yet. Look at its log",
+                    member.endpoint
+                ));
+            }
+        }
+    }
 }
 
 /// Fails if an endpoint does not answer, or has a problem.
