@@ -131,8 +131,11 @@ impl Output {
             ),
             Self::Snapshot(path) => format!(
                 "Restored revision {revision} (index {index}) to the snapshot {path}. Create the data directory of each \
-                 member with: cairn snapshot restore {path} --bump-revision {bump_revision} --mark-compacted --data-dir …",
-                path = path.display()
+                 member with: cairn snapshot restore {path} --bump-revision {bump_revision} --mark-compacted \
+                 --initial-cluster-token restore-{token:08x} --data-dir …",
+                path = path.display(),
+                // With the ID of a cluster that a standby has once replaced, the restore would be superseded.
+                token = rand::random::<u32>()
             ),
         }
     }

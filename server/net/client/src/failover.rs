@@ -25,6 +25,14 @@ pub struct Failover {
     preferred: AtomicUsize,
     attempt_timeout: Duration,
     retry_period: Duration,
+    requires_leader: bool,
+}
+
+/// Which members refuse a call, so that another one gets it.
+#[derive(Clone, Copy)]
+struct Service {
+    requires_leader: bool,
+    may_redirect: bool,
 }
 
 /// A response of the store.
@@ -58,7 +66,15 @@ impl Failover {
             preferred: AtomicUsize::new(0),
             attempt_timeout: dial_timeout + command_timeout,
             retry_period: command_timeout,
+            requires_leader: true,
         }
+    }
+
+    /// Lets members without a leader answer too. A superseded cluster may never have one again.
+    #[must_use]
+    pub fn without_leader(mut self) -> Self {
+        self.requires_leader = false;
+        self
     }
 
     /// Makes later requests begin with the member after the one at the index `member`.
@@ -73,11 +89,11 @@ impl Failover {
     /// Checks a password.
     pub async fn log_in(&self, login: &Login) -> Result<(), Status> {
         self.send(None, (), |channel, request| {
-            fetch_token(
-                login,
-                channel,
-                request.metadata().contains_key(proto::REDIRECT),
-            )
+            let service = Service {
+                requires_leader: self.requires_leader,
+                may_redirect: request.metadata().contains_key(proto::REDIRECT),
+            };
+            fetch_token(login, channel, service)
         })
         .await
         .map(drop)
@@ -104,7 +120,11 @@ impl Failover {
             let mut attempts: VecDeque<_> = in_turn.map(|member| (member, has_choice)).collect();
             while let Some((member, may_redirect)) = attempts.pop_front() {
                 let channel = &self.members[member].channel;
-                let attempt = send_as(login, (channel, may_redirect), request.clone(), &rpc);
+                let service = Service {
+                    requires_leader: self.requires_leader,
+                    may_redirect,
+                };
+                let attempt = send_as(login, (channel, service), request.clone(), &rpc);
                 let status = match timeout(self.attempt_timeout, attempt).await {
                     Ok(Ok(response)) => {
                         return Ok(Reply {
@@ -148,20 +168,20 @@ impl Failover {
 /// Sends a request to one member. A token that is missing or expired is replaced once.
 async fn send_as<Q: Clone, T, F: Future<Output = Result<T, Status>>>(
     login: Option<&Login>,
-    (channel, may_redirect): (&Channel, bool),
+    (channel, service): (&Channel, Service),
     request: Q,
     rpc: &impl Fn(Channel, Request<Q>) -> F,
 ) -> Result<T, Status> {
     let call = |token| {
         rpc(
             channel.clone(),
-            require_service(with_token(token, request.clone()), may_redirect),
+            require_service(with_token(token, request.clone()), service),
         )
     };
     match login {
         Some(login) => {
             login
-                .call(fetch_token(login, channel.clone(), may_redirect), call)
+                .call(fetch_token(login, channel.clone(), service), call)
                 .await
         }
         None => call(None).await,
@@ -171,18 +191,20 @@ async fn send_as<Q: Clone, T, F: Future<Output = Result<T, Status>>>(
 async fn fetch_token(
     login: &Login,
     channel: Channel,
-    may_redirect: bool,
+    service: Service,
 ) -> Result<Option<Token>, Status> {
-    let to_request = |request| require_service(Request::new(request), may_redirect);
+    let to_request = |request| require_service(Request::new(request), service);
     login.fetch_token(channel, to_request).await
 }
 
 /// Makes a member without a leader refuse the call, or end the watch, instead of staying silent. With
 /// `may_redirect`, a member that drains its clients refuses it too.
-fn require_service<Q>(mut request: Request<Q>, may_redirect: bool) -> Request<Q> {
+fn require_service<Q>(mut request: Request<Q>, service: Service) -> Request<Q> {
     let metadata = request.metadata_mut();
-    metadata.insert(proto::HAS_LEADER, MetadataValue::from_static("true"));
-    if may_redirect {
+    if service.requires_leader {
+        metadata.insert(proto::HAS_LEADER, MetadataValue::from_static("true"));
+    }
+    if service.may_redirect {
         metadata.insert(proto::REDIRECT, MetadataValue::from_static("true"));
     }
     request

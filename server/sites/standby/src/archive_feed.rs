@@ -10,7 +10,7 @@ use state::journal::position;
 
 use crate::{
     Standby,
-    feed::{Next, describe_other_history, replaced_error},
+    feed::{Next, replaced_error},
     now,
     remote::within_timeout,
     standby::Interruption,
@@ -129,7 +129,7 @@ impl Standby {
         if cursor.lower_beats >= MAX_LOWER_BEATS {
             // Once the primary has overtaken the copy, its entries could pass for a gap.
             self.update_record(|following| following.has_diverged = true)?;
-            return Err(anyhow!(describe_other_history("the archive")).into());
+            return Err(anyhow!(self.describe_other_history("the archive")).into());
         }
         if is_idle || end > earlier_end {
             cursor.confirmed_at = Instant::now();
@@ -253,7 +253,7 @@ impl Standby {
                 read => read.map_err(anyhow::Error::from)?,
             };
             if position_in(&object, end.index) != Some(end) {
-                return Err(anyhow!(describe_other_history("the archive")).into());
+                return Err(anyhow!(self.describe_other_history("the archive")).into());
             }
             self.take_entries(object.entries, &object.moments).await?;
             self.progress.lock().last_contact = Some(Instant::now());

@@ -309,7 +309,7 @@ impl Standby {
                     if error.code() == Code::FailedPrecondition {
                         self.update_record(|following| following.has_diverged = true)?;
                     }
-                    errors.push(describe_other_history(&member.endpoint));
+                    errors.push(self.describe_other_history(&member.endpoint));
                 }
                 Err(error) => errors.push(describe_status(member, &error)),
             }
@@ -357,7 +357,10 @@ impl Standby {
         source: &str,
     ) -> anyhow::Result<()> {
         let continues = history::continues(histories, &self.histories(), index);
-        ensure!(continues != Some(false), describe_other_history(source));
+        ensure!(
+            continues != Some(false),
+            self.describe_other_history(source)
+        );
         Ok(())
     }
 
@@ -371,7 +374,7 @@ impl Standby {
         self.check_history(histories, last, source)?;
         ensure!(
             !self.following().has_diverged,
-            describe_other_history(source)
+            self.describe_other_history(source)
         );
         // After a switchover the history has the cluster's ID. That does not come from flags, so it is proof by itself.
         let own = self.histories();
@@ -382,6 +385,14 @@ impl Standby {
              archiver, or run 'cairn standby rejoin'"
         );
         Ok(())
+    }
+
+    pub(crate) fn describe_other_history(&self, source: &str) -> String {
+        format!(
+            "{source} has another history than this copy: the primary was restored, or created again. If its data is the \
+             right one, 'cairn standby rejoin' replaces the copy. Otherwise 'cairn standby promote --abandon {}' serves the copy",
+            self.source()
+        )
     }
 
     /// Appends the entries of a journal until it fails.
@@ -494,12 +505,5 @@ pub(crate) fn replaced_error(fork: &Fork) -> anyhow::Error {
     anyhow!(
         "site {} has replaced the cluster that this member follows. If that is another site, give its endpoints and archive",
         fork.site
-    )
-}
-
-pub(crate) fn describe_other_history(source: &str) -> String {
-    format!(
-        "{source} has another history than this copy: the primary was restored, or created again. If its data is the right \
-         one, 'cairn standby rejoin' replaces the copy. Otherwise 'cairn standby promote --abandon' serves the copy"
     )
 }

@@ -42,7 +42,7 @@ pub fn describe_own_successor(fork: &Fork) -> String {
 
 /// Why a member does not do what its role promises. The text changes only with the cause.
 pub fn find_problem(status: &SiteStatus) -> Option<String> {
-    if let Some(fork) = &status.successor {
+    if let Some(fork) = status.successor.as_ref().filter(|_| !status.is_loading) {
         let Fork {
             site,
             revision,
@@ -52,18 +52,30 @@ pub fn find_problem(status: &SiteStatus) -> Option<String> {
         if *site == status.site {
             return Some(describe_own_successor(fork));
         }
-        let state = if has_source_of(status, fork) {
-            format!(
-                "at revision {revision}, and this member has revision {}. List the lost writes with \"cairn history \
-                 --prefix '' --from {revision}\"",
-                status.revision
-            )
+        let state = match status.revision {
+            _ if !has_source_of(status, fork) => {
+                "with another history. Save what you need of this one".to_owned()
+            }
+            own if own <= *revision => {
+                format!(
+                    "at revision {revision}, and this member has no later write. Look at the other members"
+                )
+            }
+            own => format!(
+                "at revision {revision}, and this member has revision {own}. List the lost writes with \"cairn history \
+                 --prefix '' --from {revision}\""
+            ),
+        };
+        // A promotion names only the ID, which a restore with the same flags has too.
+        let restore = if fork.index > 0 && !has_source_of(status, fork) {
+            ". If this is a restore that should serve, it has the ID of an earlier cluster: restore it again with a new \
+             --initial-cluster-token"
         } else {
-            "with another history. Save what you need of this one".to_owned()
+            ""
         };
         return Some(format!(
-            "site {site} has replaced this cluster {state}, and then let the site rejoin. If {site} is gone, run 'cairn \
-             standby promote --abandon {cluster_id}' here"
+            "site {site} has replaced this cluster {state}, and then run 'cairn standby rejoin' here. If {site} is gone, \
+             run 'cairn standby promote --abandon {cluster_id}' here{restore}"
         ));
     }
     let problem = match status.role() {
@@ -75,7 +87,7 @@ pub fn find_problem(status: &SiteStatus) -> Option<String> {
             ));
         }
         SiteRole::Standby if status.differs => "its hash differs from the primary's",
-        SiteRole::Standby if status.is_loading => "it is loading a copy",
+        _ if status.is_loading => "it is loading a copy",
         SiteRole::Standby if !status.problem.is_empty() => &status.problem,
         SiteRole::Standby if status.index == 0 => "it has no copy yet",
         SiteRole::Standby if status.feed.is_empty() => "it has no feed yet",

@@ -10,6 +10,7 @@ macro_rules! note {
 mod diff;
 mod du;
 mod history;
+mod lost_writes;
 mod ls;
 mod top;
 mod ui;

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 
 use super::{
-    Name, describe, open_source, parse_point, print, print_json, print_patch, source_flags,
+    Name, describe, lost_writes, parse_point, print, print_json, print_patch, source_flags,
     suggest_prefix, to_span, undo_command,
 };
 
@@ -35,7 +35,10 @@ pub(super) async fn run(command: &Inspect, flags: &HistoryFlags) -> anyhow::Resu
         after: parse_point("from", flags.from.as_ref())?,
         up_to: parse_point("to", flags.to.as_ref())?.unwrap_or(Point::Newest),
     };
-    let source = open_source(command).await?;
+    let source = match archiver::open_source(&command.source).await? {
+        Some(source) => source,
+        None => lost_writes::open_cluster(command, query.after).await?,
+    };
     let mut printer = Printer {
         flags,
         json: command.json,
