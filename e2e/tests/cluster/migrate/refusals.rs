@@ -251,3 +251,42 @@ fn followers_that_each_list_only_themselves_are_refused() {
     assert_fails(&first.run("status", &[]), split);
     assert_cutover_refuses(&source, &first, &[], split);
 }
+
+#[test]
+fn followers_with_weaker_tls_than_the_source_are_refused() {
+    let uses_tls = true;
+    let source = Source::start_with(Kind::Etcd35, 1, &[], uses_tls);
+    assert_success(source.etcdctl("put secret private"));
+    let plain = source.servers[0].url().replace("https", "http");
+    let optional = vec!["--cairn-client-cert-optional".to_owned()];
+    let wait_for_problem = |migration: &Migration, text: &str| {
+        wait_until(text, || {
+            let outcome = migration.run("status", &[]);
+            outcome.code == 1 && outcome.errors.contains(text)
+        });
+    };
+
+    let migration = source.follow_with(|member| member.with_client_url(&plain));
+    wait_for_problem(&migration, "would serve plain HTTP");
+    drop(migration);
+    let mut migration = source.follow_with(|member| member.with_flags(optional.clone()));
+    wait_for_problem(&migration, "refuses TLS clients without a certificate");
+
+    migration.new[0].kill();
+    migration.new[0].add_flags(&["--cairn-allow-weaker-tls"]);
+    migration.new[0].relaunch();
+    migration.wait_until_following();
+    migration.cut_over(&source.servers);
+    assert!(assert_success(source.etcdctl("get secret")).contains("private"));
+}
+
+#[test]
+#[ignore = "a cut-over waits for a problem to pass: make full SHARD=migration"]
+fn cutover_to_plain_http_is_refused_before_the_fence() {
+    let source = Source::start_secured(Kind::Etcd35);
+    let plain =
+        |member: Member| member.with_client_url(&format!("http://127.0.0.1:{}", free_port()));
+    let migration = source.follow_with(plain);
+    migration.wait_for_all(|status| status["problem"].is_string());
+    assert_cutover_refuses(&source, &migration, &[], "would serve plain HTTP");
+}
