@@ -109,9 +109,7 @@ fn copy_is_kept_when_the_primary_is_created_again() {
     assert_eq!(read(&west, "key"), "new");
     // A repeated command does not replace the copy that the first has kept.
     west.run_ok("standby rejoin");
-    wait_until("the second folder", || {
-        folder.path().join("west0/member.superseded-2").is_dir()
-    });
+    assert!(folder.path().join("west0/member.superseded-2").is_dir());
     assert!(folder.path().join("west0/member.superseded").is_dir());
 }
 

@@ -59,7 +59,7 @@ fn one_standby_wins_and_the_old_site_fences_itself_by_the_archive() {
     assert!(status.output.contains(&old_id), "{status:?}");
     let promoted = run(pages::command(
         "docs/troubleshooting/lost-site.md",
-        "cairn standby promote",
+        "$WEST --abandon",
     ));
     assert!(
         promoted
@@ -101,7 +101,7 @@ fn one_standby_wins_and_the_old_site_fences_itself_by_the_archive() {
     west.run_ok("put new yes");
     assert_success(run(pages::command(
         "docs/troubleshooting/lost-site.md",
-        "cairn standby rejoin",
+        "rejoin --endpoints $EAST",
     )));
     east.wait_until_following(&west, "journal");
     assert_eq!([read(&east, "new"), read(&east, "lost")], ["yes", ""]);

@@ -15,6 +15,15 @@ pub const FAILPOINTS: &[&str] = &[
     "siteAfterState=panic",
     "siteAfterLog=panic",
 ];
+/// The steps of a rejoin. Before the record, the member keeps its role.
+pub const REJOIN_FAILPOINTS: &[&str] = &[
+    "standbyBeforeBase=panic",
+    "standbyBeforeSwap=panic",
+    "siteAfterRecord=panic",
+    "standbyDuringSwap=panic",
+    "standbyDuringSwap=1*off->panic",
+    "siteAfterLog=panic",
+];
 /// Lets the last entries be applied between a promotion's first flush and its look at what is left.
 pub const PAUSE_AFTER_FLUSH: &str = r#"standbyAfterFlush=sleep("1s")"#;
 
@@ -93,13 +102,64 @@ fn single_members_survive_each_crash() {
         );
     }
 
-    restart_with(&mut standby.servers[0], FAILPOINTS[0]);
-    standby.wait_until_following(&primary, "journal");
-    standby.run_ok("standby rejoin");
+    standby.servers[0].kill();
+    std::fs::remove_dir_all(folder.path().join(format!("{}0", standby.name))).unwrap();
+    standby.servers[0].failpoints().at_start(FAILPOINTS[0]);
+    standby.servers[0].relaunch();
     wait_until("the crash", || {
         restart_the_dead(&mut standby, FAILPOINTS[0]) > 0
     });
     standby.wait_until_following(&primary, "journal");
+}
+
+#[test]
+#[ignore = "it crashes at each step: make full SHARD=standby"]
+fn rejoin_leaves_the_old_data_or_the_new_copy_after_each_crash() {
+    for (step, failpoint) in REJOIN_FAILPOINTS.iter().enumerate() {
+        println!("{failpoint}");
+        let folder = tempfile::tempdir().unwrap();
+        // With the log apart, the swap moves two folders.
+        let (mut east, mut west) = start_pair(folder.path(), 1, &[], |member| {
+            let log = folder.path().join(format!("{}-log", member.name()));
+            member
+                .with_failpoints("")
+                .with_flags(vec![format!("--wal-dir={}", log.display())])
+        });
+        west.servers[0].kill();
+        east.run_ok("put key east");
+        east.servers[0].kill();
+        west.servers[0].restart();
+        west.run_ok(&format!("standby promote --abandon={}", cluster_id(&west)));
+        west.run_ok("put key west");
+        east.servers[0].relaunch();
+        east.wait_for_all(|status| status["role"] == "superseded");
+        restart_with(&mut east.servers[0], failpoint);
+        east.wait_for_all(|status| status["role"] == "superseded");
+
+        // The successor is lost with the crash, so the member has only what is on its disk.
+        let (client, way_back) = (east.client_of(0..1), cluster_id(&west));
+        std::thread::scope(|scope| {
+            scope.spawn(|| client.run("standby rejoin"));
+            wait_until("the crash", || east.servers[0].exit_status().is_some());
+            west.servers[0].kill();
+            assert_eq!(restart_the_dead(&mut east, failpoint), 1);
+        });
+        let (role, value) = if step < 2 {
+            ("superseded", "east")
+        } else {
+            ("standby", "west")
+        };
+        east.wait_for_all(|status| status["role"] == role);
+        assert_eq!(read(&east, "key"), value);
+        assert_eq!(
+            folder.path().join("east0/member.superseded").exists(),
+            role == "standby"
+        );
+
+        east.run_ok(&format!("standby promote --abandon={way_back}"));
+        assert_eq!(east.run_ok("get key"), format!("key\n{value}\n"));
+        assert!(!folder.path().join("east0/cairn-next-copy").exists());
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -189,6 +249,7 @@ fn restarted_member_objects_to_cancelling_an_interrupted_promotion() {
     // The objection is only to that fence.
     east.run_ok("standby cancel --force");
     east.run_ok("put key value");
+    west.wait_until_following(&east, "journal");
     east.run_ok("standby demote --successor=west");
     west.wait_for_all(|status| status["token"] != "" && status["revision"] == 2);
     east.run_ok("standby cancel");

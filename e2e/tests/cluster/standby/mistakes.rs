@@ -1,6 +1,9 @@
 //! One step beside the manual: sites that are wiped, restored, promoted twice or set up badly.
 
+mod advice;
+mod handover;
 mod partial;
+mod rejoin;
 mod settings;
 mod ways_back;
 
@@ -33,6 +36,18 @@ fn wait_for_problem(site: &Site, text: &str) {
 
 fn wait_until_green(site: &Site) {
     wait_until("a green status", || site.run("standby status").code == 0);
+}
+
+fn wait_for_heartbeat(primary: &Site) {
+    let folder = format!(
+        "{}/v1/sites/{}.heartbeats",
+        primary.archive(),
+        cluster_id(primary)
+    );
+    wait_until("a heartbeat", || {
+        let mut files = fs::read_dir(&folder).into_iter().flatten();
+        files.any(|file| file.unwrap().path().extension() == Some("json".as_ref()))
+    });
 }
 
 /// East, a standby that follows only its archive, and its archiver.
@@ -123,6 +138,20 @@ fn fill_until_truncated(folder: &Path, site: &Site) {
         put();
         !last_segment.exists()
     });
+}
+
+/// Stops a member that has rejoined, and leaves it as a release up to 0.2.9 did if the primary was lost in the download.
+fn leave_without_copy(folder: &Path, site: &mut Site, number: usize) {
+    site.servers[number].kill();
+    let data = folder.join(format!("{}{number}", site.name));
+    fs::remove_dir_all(data.join("member")).unwrap();
+    let record = data.join("cairn-site.json");
+    let text = fs::read_to_string(&record).unwrap();
+    fs::write(
+        record,
+        text.replace(r#""hasKeptData":false"#, r#""hasKeptData":true"#),
+    )
+    .unwrap();
 }
 
 fn abandon(cluster_id: &str) -> String {

@@ -111,7 +111,12 @@ fn standby_refuses_changes_and_names_the_primary() {
 #[test]
 fn token_serves_one_successor_and_only_while_the_fence_stands() {
     let folder = tempfile::tempdir().unwrap();
-    let (east, west) = start_pair(folder.path(), 1, &[], |member| member);
+    let (east, mut west) = start_pair(folder.path(), 1, &[], |member| member);
+    // The primary cannot check the name of a successor that is down.
+    west.servers[0].kill();
+    let token = east.run_ok("standby demote --successor=north");
+    west.servers[0].relaunch();
+    west.wait_for_all(|status| status["token"] != "" && status["comparedRevision"] != 0);
     let run = |needle| run_documented(&pages::block(PAGE, "sh", needle), &east, &west);
     let promote = |token: &str| {
         west.run(&format!(
@@ -120,7 +125,6 @@ fn token_serves_one_successor_and_only_while_the_fence_stands() {
         ))
     };
 
-    let token = east.run_ok("standby demote --successor=north");
     assert_fails(&promote(&token), "for another successor");
     assert_fails(&west.run("standby switchover"), "fenced for another site");
     assert_fails(&east.run("standby cancel"), "is not the successor");

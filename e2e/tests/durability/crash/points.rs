@@ -497,6 +497,7 @@ fn every_failpoint_has_test() {
         crate::cluster::takeover::FAILPOINTS,
         crate::cluster::migrate::kills::FAILPOINTS,
         crate::cluster::standby::kills::FAILPOINTS,
+        crate::cluster::standby::kills::REJOIN_FAILPOINTS,
         &[crate::cluster::standby::kills::PAUSE_AFTER_FLUSH],
         EXPORT_FAILPOINTS,
         RESTORE_FAILPOINTS,

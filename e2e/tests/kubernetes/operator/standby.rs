@@ -293,7 +293,7 @@ impl Fixture {
         assert_contains(&logs, &["member.superseded"]);
     }
 
-    /// West is left as if east and its archive had been lost before the rejoin had a copy.
+    /// West is left as if east and its archive had been lost before the rejoin of an earlier release had a copy.
     fn return_to_kept_data(&self) {
         let lost_id = text(&self.status("db")["clusterID"]);
         self.run_ok(
@@ -314,6 +314,9 @@ impl Fixture {
         );
         for volume in volumes.split_whitespace() {
             self.run_ok(&format!("rm -r {volume}/data/member"));
+            self.run_ok(&format!(
+                r#"sed -i 's/"hasKeptData":false/"hasKeptData":true/' {volume}/data/cairn-site.json"#
+            ));
         }
         self.hibernate_site(WEST, false);
         let advice = format!("promote --abandon {lost_id}");

@@ -164,10 +164,8 @@ fn outdated_member_does_not_return_without_the_data_that_others_have_kept() {
     let way_back = promote_west(&west);
     others.wait_for_all(|status| status["role"] == "superseded");
     for number in 1..3 {
-        // This leaves what the loss of west during the download would.
         rejoin(&east, number, &west);
-        east.servers[number].kill();
-        fs::remove_dir_all(folder.path().join(format!("east{number}/member"))).unwrap();
+        leave_without_copy(folder.path(), &mut east, number);
     }
     east.servers[0].relaunch();
     let first = east.client_of(0..1);

@@ -16,7 +16,7 @@ fn advised_promotion(site: &Site) -> String {
     command.unwrap().to_owned()
 }
 
-/// Supersedes east, lets it rejoin, and loses west before east has a copy.
+/// Supersedes east, lets it rejoin as an earlier release would, and loses west before east has a copy.
 fn rejoin_without_copy(
     folder: &Path,
     adjust: impl Fn(Member) -> Member,
@@ -36,12 +36,10 @@ fn rejoin_without_copy(
     wait_until("a rejoin", || east.run("standby rejoin").code == 0);
     east.wait_until_following(&west, "journal");
 
-    // This leaves what the loss of west during the download would.
     west.servers[0].kill();
-    for (number, server) in east.servers.iter_mut().enumerate() {
-        server.kill();
-        fs::remove_dir_all(folder.join(format!("east{number}/member"))).unwrap();
-        server.relaunch();
+    for number in 0..size {
+        leave_without_copy(folder, &mut east, number);
+        east.servers[number].relaunch();
     }
     east.wait_for_all(|status| status["keptFor"] != "");
     (east, west)
@@ -97,15 +95,10 @@ fn kept_data_is_not_resumed_beside_a_primary() {
 }
 
 #[test]
-fn data_that_an_earlier_rejoin_has_kept_is_not_advised() {
+fn data_that_was_kept_after_a_complete_copy_is_not_advised() {
     let folder = tempfile::tempdir().unwrap();
     let (east, mut west) = start_pair(folder.path(), 1, &[], |member| member);
-    for rejoin in ["standby rejoin", "standby rejoin --discard"] {
-        west.run_ok(rejoin);
-        west.servers[0].kill();
-        west.servers[0].relaunch();
-        west.wait_until_following(&east, "journal");
-    }
+    west.run_ok("standby rejoin");
     drop(east);
     west.servers[0].kill();
     fs::remove_dir_all(folder.path().join("west0/member")).unwrap();
@@ -123,12 +116,8 @@ fn kept_data_is_promoted_only_by_its_root() {
     enable_auth(&mut east, &mut west, "secret");
     west.wait_until_following(&east, "journal");
     wait_until("a rejoin", || west.run("standby rejoin").code == 0);
-    wait_until("the kept data", || {
-        folder.path().join("west0/member.superseded").exists()
-    });
     drop(east);
-    west.servers[0].kill();
-    let _ = fs::remove_dir_all(folder.path().join("west0/member"));
+    leave_without_copy(folder.path(), &mut west, 0);
     west.servers[0].relaunch();
     let promotion = advised_promotion(&west);
 
@@ -141,7 +130,7 @@ fn kept_data_is_promoted_only_by_its_root() {
 }
 
 #[test]
-fn standby_that_lags_behind_a_promotion_keeps_its_copy() {
+fn standby_that_lags_behind_a_promotion_keeps_its_old_copy_beside_the_new_one() {
     let folder = tempfile::tempdir().unwrap();
     let (east, west) = start_pair(folder.path(), 1, &[], |member| member);
     let mut north = Site::new(folder.path(), "north", 1);
@@ -153,14 +142,8 @@ fn standby_that_lags_behind_a_promotion_keeps_its_copy() {
     west.run_ok("standby switchover");
     north.launch_standby(&[west.remote_flag()]);
     north.wait_until_following(&west, "journal");
-
-    drop((east, west));
-    north.servers[0].kill();
-    fs::remove_dir_all(folder.path().join("north0/member")).unwrap();
-    north.servers[0].relaunch();
-    north.run_ok(&format!("{} --without-claim", advised_promotion(&north)));
-    assert_eq!(read(&north, "key"), "value");
-    assert!(revision(&north) > BILLION);
+    assert!(folder.path().join("north0/member.superseded").exists());
+    assert_eq!(read(&north, "other"), "value");
 }
 
 #[test]
@@ -173,14 +156,10 @@ fn kept_data_is_not_advised_beside_a_member_with_a_copy() {
     west.wait_until_following(&east, "journal");
     let first = west.client_of(0..1);
     first.run_ok("standby rejoin");
-    wait_until("the kept data", || {
-        folder.path().join("west0/member.superseded").exists()
-    });
     west.wait_until_following(&east, "journal");
 
     drop(east);
-    west.servers[0].kill();
-    fs::remove_dir_all(folder.path().join("west0/member")).unwrap();
+    leave_without_copy(folder.path(), &mut west, 0);
     west.servers[0].relaunch();
     wait_for_problem(&first, "the member needs a new copy");
     assert!(!first.run("standby status").errors.contains("older data"));
@@ -417,6 +396,7 @@ fn old_primary_is_superseded_although_the_password_has_changed() {
 fn member_that_has_missed_the_return_of_its_fenced_site_joins() {
     let folder = tempfile::tempdir().unwrap();
     let (mut east, mut west, link) = start_cut_pair(folder.path());
+    west.servers[0].kill();
     east.run_ok("standby demote --successor=west");
     east.wait_for_all(|status| status["role"] == "fenced");
     let way_back = format!("{} --without-claim", abandon(&cluster_id(&east)));
@@ -424,6 +404,7 @@ fn member_that_has_missed_the_return_of_its_fenced_site_joins() {
     let most = east.client_of(0..2);
     most.run_ok(&way_back);
     link.set_cut(false);
+    west.servers[0].relaunch();
     west.wait_until_following(&most, "journal");
 
     // It learns of the promotion from west first.
