@@ -28,8 +28,13 @@ fn rejoin_without_copy(
     east.servers.iter_mut().for_each(Server::wait_ready);
     west.launch_standby(&[east.remote_flag()]);
     west.wait_until_following(&east, "journal");
-    east.run_ok("put key value");
+    // Without a write that west lacks, east would become a standby by itself.
+    west.servers[0].kill();
+    for number in 0..size {
+        east.client_of(number..number + 1).run_ok("put key value");
+    }
     east.servers.iter_mut().for_each(Server::kill);
+    west.servers[0].restart();
     west.run_ok(&abandon(&cluster_id(&west)));
     east.servers.iter_mut().for_each(Server::relaunch);
     east.wait_for_all(|status| status["role"] == "superseded");
