@@ -338,7 +338,7 @@ impl World {
             }
             // The manual forbids the token from now on: a standby without a route cannot know that it is void.
             Task::Cancel if may_have_worked => self.site(place).token = None,
-            Task::Rejoin if may_have_worked || report.text.contains("restarts") => {
+            Task::Rejoin if may_have_worked || report.text.contains(" is a standby") => {
                 for index in self.select(place, part) {
                     self.members[index].released = self.members[index].data.clone();
                 }
