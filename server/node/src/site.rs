@@ -475,7 +475,7 @@ fn find_write_refusal(shared: &Shared) -> Option<String> {
 async fn check_demotion(shared: &Shared, successor: &str) -> anyhow::Result<Option<String>> {
     let (own, answers) = (status(shared).await?, shared.site.remote.ask().await);
     let others: Vec<_> = answers.statuses.iter().map(|(_, status)| status).collect();
-    // `fence` answers a repeated request, and one for this site. A standby up to 0.2.9 sends this one in its promotion.
+    // `fence` answers a repeated request, and one for this site. A standby up to 0.2.10 sends this one in its promotion.
     if own.role() != SiteRole::Primary
         || own.site == successor
         || others.iter().any(|other| other.is_promoting)

@@ -140,7 +140,7 @@ fn fill_until_truncated(folder: &Path, site: &Site) {
     });
 }
 
-/// Stops a member that has rejoined, and leaves it as a release up to 0.2.9 did if the primary was lost in the download.
+/// Stops a member that has rejoined, and leaves it as a release up to 0.2.10 did if the primary was lost in the download.
 fn leave_without_copy(folder: &Path, site: &mut Site, number: usize) {
     site.servers[number].kill();
     let data = folder.join(format!("{}{number}", site.name));

@@ -418,7 +418,7 @@ fn rejoin_or_return(facts: &Facts<'_>, spec: Option<&Replication>) -> Verdict {
     }
 }
 
-/// Members up to 0.2.9 set their data aside before they have a copy. If the primary is lost then, they go back to it.
+/// Members up to 0.2.10 set their data aside before they have a copy. If the primary is lost then, they go back to it.
 fn resume_kept_data(facts: &Facts<'_>, spec: &Replication) -> Option<Verdict> {
     let promotion = spec
         .promotion

@@ -36,8 +36,6 @@ const RESTART_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_SILENCE: Duration = Duration::from_secs(60);
 /// A larger difference of the clocks is reported. Heartbeats in the archive are judged by the reader's own clock.
 const MAX_CLOCK_DIFFERENCE_MILLIS: i64 = 3000;
-/// A smaller change of that difference needs no record.
-const CLOCK_TOLERANCE_MILLIS: i64 = 200;
 /// A store with less room below its quota counts as full.
 const MIN_FREE_BYTES: i64 = 4096;
 /// A forced promotion skips far more revisions, so a smaller lead of the other site needs no record.
@@ -103,7 +101,7 @@ impl Standby {
 
     /// Without a route to the primary, only a time in the future shows that the clocks differ.
     fn find_other_clock(&self, status: &SiteStatus) -> Option<String> {
-        let lead = self.following().clock_lead_millis.saturating_abs();
+        let lead = self.progress.lock().clock_lead_millis.saturating_abs();
         let difference = lead.max(status.current_at.saturating_sub(now()));
         (difference > MAX_CLOCK_DIFFERENCE_MILLIS).then(|| {
             let limit = MAX_CLOCK_DIFFERENCE_MILLIS / 1000;
@@ -256,7 +254,7 @@ impl Standby {
     /// An open journal proves neither that a new login works, nor that the primary would notice its successor.
     async fn check_other_site(&self) -> anyhow::Result<()> {
         let (asked_at, answers) = (now(), self.remote.ask().await);
-        self.note_clock(&answers.statuses, asked_at)?;
+        self.note_clock(&answers.statuses, asked_at);
         for (_, status) in &answers.statuses {
             self.note_revision(status.revision)?;
             self.note_successor(status.successor.as_slice()).await?;
@@ -294,24 +292,17 @@ impl Standby {
 
     /// Measures the clock of the member that stamps the journal. It was read between `asked_at` and now, so a slow answer
     /// only leaves the last measurement as it is.
-    fn note_clock(&self, answers: &[(Member, SiteStatus)], asked_at: i64) -> anyhow::Result<()> {
-        let endpoint = self.progress.lock().journal_endpoint.clone();
+    fn note_clock(&self, answers: &[(Member, SiteStatus)], asked_at: i64) {
+        let mut progress = self.progress.lock();
         let sender = answers
             .iter()
-            .find(|(member, _)| member.endpoint == endpoint);
-        let Some((_, status)) = sender
-            .or(answers.first())
-            .filter(|(_, status)| status.clock > 0)
-        else {
-            return Ok(());
-        };
-        let (least, most) = (status.clock - now(), status.clock - asked_at);
-        self.remember(|following| {
-            let lead = following.clock_lead_millis.max(least).min(most);
-            if (lead - following.clock_lead_millis).abs() > CLOCK_TOLERANCE_MILLIS {
-                following.clock_lead_millis = lead;
-            }
-        })
+            .find(|(member, _)| member.endpoint == progress.journal_endpoint);
+        if let Some((_, status)) = sender.or(answers.first())
+            && status.clock > 0
+        {
+            let (least, most) = (status.clock - now(), status.clock - asked_at);
+            progress.clock_lead_millis = progress.clock_lead_millis.max(least).min(most);
+        }
     }
 
     async fn check_own_site(&self) -> anyhow::Result<()> {

@@ -435,7 +435,7 @@ impl Attempt<'_> {
         let mut fenced = members
             .change_site(member, Change::TakeOver(site.clone()))
             .await;
-        // A primary up to 0.2.9 knows only the request of a demotion, and makes no checks for it.
+        // A primary up to 0.2.10 knows only the request of a demotion, and makes no checks for it.
         if fenced
             .as_ref()
             .is_err_and(|error| error.code() == Code::InvalidArgument)

@@ -76,6 +76,8 @@ pub(crate) struct Progress {
     pub feed: &'static str,
     /// The endpoint whose journal was last read.
     pub journal_endpoint: String,
+    /// How far the primary's clock is ahead of this member's, as last measured.
+    pub clock_lead_millis: i64,
     /// When a feed last showed that the primary runs.
     pub last_contact: Option<Instant>,
     /// The primary's last entry, as far as it is known.
@@ -309,12 +311,7 @@ impl Standby {
 
     /// The time by the primary's clock, which has stamped the entries.
     pub(crate) fn primary_now(&self) -> i64 {
-        let lead = self
-            .following
-            .lock()
-            .as_ref()
-            .map(|own| own.clock_lead_millis);
-        crate::now().saturating_add(lead.unwrap_or_default())
+        crate::now().saturating_add(self.progress.lock().clock_lead_millis)
     }
 
     /// The record; an empty one once the member restarts.

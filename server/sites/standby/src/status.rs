@@ -123,6 +123,7 @@ impl Standby {
         let progress = self.progress.lock();
         let current_at = progress.times.current_at(status.index);
         let since_start = self.started_at.elapsed().as_millis() as i64;
+        let silence = progress.last_contact.unwrap_or(self.started_at).elapsed();
         SiteStatus {
             role: SiteRole::Standby.into(),
             feed: progress.feed.to_owned(),
@@ -131,8 +132,10 @@ impl Standby {
                 .max(received)
                 .saturating_sub(status.index),
             current_at: current_at.unwrap_or_default(),
+            // Without the primary, a restart leaves the difference of the clocks unknown.
             lag_millis: current_at
-                .map_or(since_start, |time| primary_now.saturating_sub(time).max(0)),
+                .map_or(since_start, |time| primary_now.saturating_sub(time))
+                .max(silence.as_millis() as i64),
             delay_millis: self.delay_millis(),
             compared_revision: progress.compared_revision,
             differs: progress.differs,

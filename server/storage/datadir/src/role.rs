@@ -124,10 +124,8 @@ pub struct Following {
     pub successor: Option<Fork>,
     /// Whether it has begun with the data of its own former cluster.
     pub has_returned: bool,
-    /// Whether a release up to 0.2.9 has set its data aside before it had a new copy.
+    /// Whether a release up to 0.2.10 has set its data aside before it had a new copy.
     pub has_kept_data: bool,
-    /// How far the primary's clock is ahead of this member's. The lag needs it also while the primary is gone.
-    pub clock_lead_millis: i64,
 }
 
 impl Following {
