@@ -48,40 +48,48 @@ pub struct History {
     last_writer_url: Option<String>,
 }
 
+/// How a client gets in.
+#[derive(Clone)]
+pub struct Access {
+    pub logs_in: bool,
+    /// The options without the login.
+    pub options: ConnectOptions,
+}
+
 pub struct Clients {
     pub history: Arc<Mutex<History>>,
-    logs_in: bool,
+    access: Access,
     runtime: Runtime,
 }
 
 impl Clients {
-    pub fn start(logs_in: bool) -> Self {
+    pub fn start(access: Access) -> Self {
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
             .build()
             .unwrap();
         let history = Arc::<Mutex<History>>::default();
-        let shared = Arc::clone(&history);
+        let (shared, own_access) = (Arc::clone(&history), access.clone());
         runtime.spawn(async move {
             let mut next_revision = 0;
             loop {
-                watch(logs_in, &mut next_revision, &shared).await;
+                watch(&own_access, &mut next_revision, &shared).await;
                 sleep(RETRY_DELAY).await;
             }
         });
         Self {
             history,
-            logs_in,
+            access,
             runtime,
         }
     }
 
     pub fn add_writer(&self, place: Place, member: usize, url: String) {
-        let (history, logs_in) = (Arc::clone(&self.history), self.logs_in);
+        let (history, access) = (Arc::clone(&self.history), self.access.clone());
         self.runtime.spawn(async move {
             loop {
-                if let Some(mut client) = answer(connect(&url, logs_in)).await {
+                if let Some(mut client) = answer(connect(&url, &access)).await {
                     while let Some(write) = write(&mut client, place, member, &history).await {
                         history.lock().writes.push(write);
                         history.lock().last_writer_url = Some(url.clone());
@@ -100,7 +108,7 @@ impl Clients {
         calls: impl AsyncFnOnce(Client) -> Result<T, Error>,
     ) -> Option<T> {
         self.runtime.block_on(answer(async {
-            calls(connect(url, self.logs_in).await?).await
+            calls(connect(url, &self.access).await?).await
         }))
     }
 
@@ -132,12 +140,15 @@ async fn answer<T>(call: impl Future<Output = Result<T, Error>>) -> Option<T> {
     timeout(CALL_TIMEOUT, call).await.ok()?.ok()
 }
 
-async fn connect(url: &str, logs_in: bool) -> Result<Client, Error> {
-    let options = logs_in.then(|| ConnectOptions::new().with_user(ADMIN, ADMIN));
-    match Client::connect([url], options).await {
+async fn connect(url: &str, access: &Access) -> Result<Client, Error> {
+    let mut options = access.options.clone();
+    if access.logs_in {
+        options = options.with_user(ADMIN, ADMIN);
+    }
+    match Client::connect([url], Some(options)).await {
         // A wiped cluster has no users.
         Err(error) if error.to_string().contains("not enabled") => {
-            Client::connect([url], None).await
+            Client::connect([url], Some(access.options.clone())).await
         }
         result => result,
     }
@@ -180,9 +191,9 @@ async fn write(
 }
 
 /// Watches all keys until the member fails or is silent. A `next_revision` of 0 begins at the present.
-async fn watch(logs_in: bool, next_revision: &mut i64, history: &Mutex<History>) -> Option<()> {
+async fn watch(access: &Access, next_revision: &mut i64, history: &Mutex<History>) -> Option<()> {
     let url = history.lock().last_writer_url.clone()?;
-    let mut client = answer(connect(&url, logs_in)).await?;
+    let mut client = answer(connect(&url, access)).await?;
     let options = WatchOptions::new()
         .with_all_keys()
         .with_start_revision(*next_revision);

@@ -196,7 +196,10 @@ impl World {
     ) -> Verdict {
         let promised_until = match report.text.split_once("acknowledged before ") {
             Some((_, rest)) if rest.starts_with("an unknown time") => Timestamp::MIN,
-            Some((_, rest)) => rest.split(". ").next().unwrap().parse().unwrap(),
+            Some((_, rest)) => {
+                let printed: Timestamp = rest.split(". ").next().unwrap().parse().unwrap();
+                printed - self.clock_lead(source)
+            }
             None => Timestamp::MAX,
         };
         let (writes, old_data) = (

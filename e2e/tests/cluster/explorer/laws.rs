@@ -175,8 +175,9 @@ impl World {
             let Some(copy) = self.clients.read(&member.url) else {
                 continue;
             };
-            let current_at =
-                Timestamp::from_millisecond(status["currentAt"].as_i64().unwrap()).unwrap();
+            let current_at = Timestamp::from_millisecond(status["currentAt"].as_i64().unwrap())
+                .unwrap()
+                - self.clock_lead(member.place.other());
             let lacking = &self.data_of(member.place.other()) - &copy;
             let writes = self.clients.writes_since(Timestamp::MIN);
             let missing = writes.iter().find(|write| {

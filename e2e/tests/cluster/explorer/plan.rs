@@ -97,6 +97,8 @@ pub enum Step {
     ChangeKey,
     /// A standby gets a quota below the size of its data.
     ShrinkQuota(Place),
+    /// A member of a primary runs for a while without the settings of its site.
+    OmitSettings(Place),
     /// Writes so much that the logs are truncated.
     Fill,
 }
@@ -114,6 +116,10 @@ pub enum Setting {
     Passwords,
     /// `West` applies writes an hour late.
     Delay,
+    /// All client ports have TLS, and demand a certificate.
+    Tls,
+    /// The clocks of `West` are ahead by this many seconds.
+    Clock(i8),
 }
 
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
@@ -135,6 +141,11 @@ impl Plan {
             (Setting::NoJournal, 0.3),
             (Setting::Passwords, 0.3),
             (Setting::Delay, 0.05),
+            (Setting::Tls, 0.3),
+            (
+                Setting::Clock(*[-40, -5, 5, 40].choose(&mut random).unwrap()),
+                0.25,
+            ),
         ];
         let settings: Vec<Setting> = chances
             .into_iter()
@@ -289,6 +300,10 @@ impl Author {
             (Step::ShrinkQuota(standby), None),
             (Step::Fill, None),
             (Step::Replace(standby), Some(Setting::ThreeMembers(standby))),
+            (
+                Step::OmitSettings(self.primary),
+                Some(Setting::ThreeMembers(self.primary)),
+            ),
             (Step::ChangePassword, Some(Setting::Passwords)),
             (Step::ChangeKey, Some(Setting::Archives)),
             (Step::ReadOnlyArchives(true), Some(Setting::Archives)),

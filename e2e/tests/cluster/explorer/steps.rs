@@ -9,7 +9,7 @@ use nix::mount::MsFlags;
 
 use super::{
     clients::ADMIN,
-    laws::{Verdict, Violation, require},
+    laws::{PATIENCE, Verdict, Violation, require},
     plan::{
         Part::{self, All, First},
         Place::{self, East, Etcd, West},
@@ -155,6 +155,7 @@ impl World {
             Step::ChangePassword => self.change_password(),
             Step::ShrinkQuota(place) if !self.is_standby(place, All) => {}
             Step::ShrinkQuota(place) => self.restart_with_quota(place, true),
+            Step::OmitSettings(place) => self.omit_settings(place)?,
             Step::Fill => self.fill(),
         }
         Ok(())
@@ -169,6 +170,41 @@ impl World {
         self.site(place).has_small_quota = is_small;
         self.kill(place, All);
         self.start(place);
+    }
+
+    /// Law 3. Such a member would not notice a successor, so neither the status nor a planned change may pass.
+    fn omit_settings(&mut self, place: Place) -> Verdict {
+        let has_others = self.has(Setting::ThreeMembers(place));
+        if !has_others || !self.is_green() || !self.is_standby(place.other(), All) {
+            return Ok(());
+        }
+        let first = self.select(place, First)[0];
+        self.members[first].lacks_settings = true;
+        self.kill(place, First);
+        self.start(place);
+        let is_reported = |world: &Self| {
+            let (outcome, _) = world.status(&[place], Part::Others);
+            outcome.errors.contains("lacks --cairn-site")
+        };
+        let is_reported = within(PATIENCE, || is_reported(self).then_some(())).is_some();
+        require(
+            is_reported,
+            3,
+            "a member without the name of its site is green",
+            place,
+        )?;
+        let report = self.run(Task::Demote, place, All, None)?;
+        require(
+            !report.is_success,
+            3,
+            "a demotion passes a red status",
+            &report.text,
+        )?;
+
+        self.members[first].lacks_settings = false;
+        self.kill(place, First);
+        self.start(place);
+        Ok(())
     }
 
     /// Both sites restart with the new addresses.

@@ -10,8 +10,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use e2e::{Kind, Link, Process, client::short_log_flags, etcdctl::Outcome, program};
-use jiff::Timestamp;
+use e2e::{
+    Authority, CertificateSpec, Clock, Kind, Link, Process, client::short_log_flags,
+    etcdctl::Outcome, program,
+};
+use etcd_client::{Certificate, ConnectOptions, Identity, TlsOptions};
+use jiff::{SignedDuration, Timestamp};
 use nix::{
     mount::{MsFlags, mount},
     sched::{CloneFlags, unshare},
@@ -19,7 +23,7 @@ use nix::{
 use serde_json::Value;
 
 use super::{
-    clients::{ADMIN, Clients},
+    clients::{ADMIN, Access, Clients},
     plan::{
         Part::{self, All},
         Place::{self, East, Etcd, West},
@@ -30,6 +34,8 @@ use super::{
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Each world has its own network, so all ports are free.
 const FIRST_PORT: usize = 20_000;
+/// The files of the CA, and of the one certificate of all servers and clients.
+const TLS_FILES: [&str; 3] = ["ca.crt", "member.crt", "member.key"];
 
 pub struct Member {
     pub place: Place,
@@ -41,6 +47,7 @@ pub struct Member {
     pub process: Option<Process>,
     pub is_paused: bool,
     pub is_replaced: bool,
+    pub lacks_settings: bool,
     /// The writes that it had when it last answered.
     pub data: BTreeSet<u64>,
     /// The writes that the administrator has allowed it to drop.
@@ -94,7 +101,7 @@ impl World {
         mount::<str, _, str, str>(None, "/", None, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None)
             .unwrap();
         let mut world = Self {
-            clients: Clients::start(settings.contains(&Setting::Passwords)),
+            clients: Clients::start(prepare_access(folder, settings)),
             members: Vec::new(),
             sites: [Etcd, East, West]
                 .map(|place| (place, Site::default()))
@@ -136,8 +143,13 @@ impl World {
 
     pub fn add_member(&mut self, place: Place) {
         let port = FIRST_PORT + 3 * self.members.len();
-        let [url, peer_url, remote_url] =
-            [0, 1, 2].map(|offset| format!("http://127.0.0.1:{}", port + offset));
+        let scheme = if self.has(Setting::Tls) {
+            "https"
+        } else {
+            "http"
+        };
+        let [url, peer_url, remote_url] = [(scheme, 0), ("http", 1), (scheme, 2)]
+            .map(|(scheme, offset)| format!("{scheme}://127.0.0.1:{}", port + offset));
         self.link.relay(&remote_url, &url, |_| false);
         self.clients
             .add_writer(place, self.members.len(), url.clone());
@@ -150,6 +162,7 @@ impl World {
             process: None,
             is_paused: false,
             is_replaced: false,
+            lacks_settings: false,
             data: BTreeSet::new(),
             released: BTreeSet::new(),
         });
@@ -157,6 +170,15 @@ impl World {
 
     pub fn has(&self, setting: Setting) -> bool {
         self.settings.contains(&setting)
+    }
+
+    /// How far the clocks of a site are ahead.
+    pub fn clock_lead(&self, place: Place) -> SignedDuration {
+        let seconds = self.settings.iter().find_map(|setting| match setting {
+            Setting::Clock(seconds) if place == West => Some(*seconds),
+            _ => None,
+        });
+        SignedDuration::from_secs(seconds.unwrap_or_default().into())
     }
 
     pub fn has_journal(&self) -> bool {
@@ -255,7 +277,13 @@ impl World {
                 "--listen-client-urls={url} --advertise-client-urls={url} --listen-peer-urls={peer_url} --bcrypt-cost=4"
             ),
         ];
-        if *place == Etcd {
+        let (has_tls, [ca, certificate, key]) = (self.has(Setting::Tls), TLS_FILES);
+        let tls_of =
+            |flag| format!("--{flag}-cacert={ca} --{flag}-cert={certificate} --{flag}-key={key}");
+        flags.extend(has_tls.then(|| {
+            format!("--client-cert-auth --trusted-ca-file={ca} --cert-file={certificate} --key-file={key}")
+        }));
+        if *place == Etcd || self.members[index].lacks_settings {
             return flags.join(" ");
         }
 
@@ -291,6 +319,8 @@ impl World {
                 follows && logs_in,
                 "--cairn-follow-password-file=password".into(),
             ),
+            (self.has_journal() && has_tls, tls_of("cairn-remote")),
+            (follows && has_tls, tls_of("cairn-follow")),
             (is_standby, "--cairn-standby".into()),
             (
                 *place == West && self.has(Setting::Delay),
@@ -316,17 +346,32 @@ impl World {
     }
 
     fn credentials(&self) -> Vec<(&'static str, &'static str)> {
-        let variables = ["ETCDCTL_USER", "ETCDCTL_PASSWORD"].into_iter();
-        variables
-            .filter(|_| self.has(Setting::Passwords))
-            .map(|name| (name, ADMIN))
+        let login = ["ETCDCTL_USER", "ETCDCTL_PASSWORD"].map(|name| (name, ADMIN));
+        let tls = ["ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY"]
+            .into_iter()
+            .zip(TLS_FILES);
+        let login = login.into_iter().filter(|_| self.has(Setting::Passwords));
+        login
+            .chain(tls.filter(|_| self.has(Setting::Tls)))
             .collect()
     }
 
     pub fn spawn(&mut self, name: &str, command: Command) -> Process {
         self.launches += 1;
         let log = self.folder.join(format!("{name}.{}.log", self.launches));
-        Process::spawn::<&str>(command, &log, &[], &self.credentials())
+        let (lead, mut clock_variables) = (self.clock_lead(West), Vec::new());
+        if name.starts_with(West.name()) && !lead.is_zero() {
+            let clock = Clock::new(log.with_extension("clock"));
+            clock.set(&format!("{:+}", lead.as_secs()));
+            clock_variables = clock.environment();
+        }
+        let mut variables: Vec<(&str, &str)> = self.credentials();
+        variables.extend(
+            clock_variables
+                .iter()
+                .map(|(name, value)| (*name, value.as_str())),
+        );
+        Process::spawn::<&str>(command, &log, &[], &variables)
     }
 
     pub fn cairn(&self, arguments: &str) -> Outcome {
@@ -345,10 +390,15 @@ impl World {
             .iter()
             .map(|&place| self.endpoints(place, part))
             .collect();
-        let outcome = self.cairn(&format!(
+        let mut outcome = self.cairn(&format!(
             "standby status -wjson --endpoints={}",
             endpoints.join(",")
         ));
+        // The administrator leaves the clocks as they are, and all else that a green status promises must hold.
+        let is_clock = |line: &str| line.contains("its clock differs");
+        if !self.clock_lead(West).is_zero() && outcome.errors.lines().all(is_clock) {
+            outcome.code = 0;
+        }
         let statuses = serde_json::from_str(&outcome.output).unwrap_or_default();
         (outcome, statuses)
     }
@@ -478,6 +528,27 @@ impl World {
         let members = self.members.iter().filter(|member| member.place == place);
         members.flat_map(|member| &member.data).copied().collect()
     }
+}
+
+/// Writes the files for TLS, if the settings have it.
+fn prepare_access(folder: &Path, settings: &[Setting]) -> Access {
+    let mut options = ConnectOptions::new();
+    if settings.contains(&Setting::Tls) {
+        let authority = Authority::new("all sites");
+        let issued = authority.issue(folder, "issued", &CertificateSpec::default());
+        let [certificate, key] =
+            [issued.certificate, issued.key].map(|file| fs::read_to_string(file).unwrap());
+        for (name, content) in TLS_FILES
+            .into_iter()
+            .zip([&authority.pem(), &certificate, &key])
+        {
+            fs::write(folder.join(name), content).unwrap();
+        }
+        let tls = TlsOptions::new().ca_certificate(Certificate::from_pem(authority.pem()));
+        options = options.with_tls(tls.identity(Identity::from_pem(certificate, key)));
+    }
+    let logs_in = settings.contains(&Setting::Passwords);
+    Access { logs_in, options }
 }
 
 /// Polls until there is a result, or the time is over.
