@@ -223,16 +223,12 @@ gate:
 # As in: make full SHARD='crash power'.
 SHARD :=
 .PHONY: full
-full: needs ## Run the long checks with new seeds (hours, root), or the shards that SHARD names. Results go to e2e/full.txt.
+full: needs ## Run the long checks with new seeds (hours, root), or the shards that SHARD names.
 	@.ci/full full $(SHARD)
 
 .PHONY: soak
 soak: needs ## The same at full length: half a day.
 	@.ci/full soak $(SHARD)
-
-.PHONY: stale
-stale: ## List the shards that have not passed since their code changed.
-	@.ci/full stale $(SHARD)
 
 RECORDED = $(shell git rev-parse --verify '$(COMMIT)^{commit}' | cut -c1-7)
 .PHONY: record

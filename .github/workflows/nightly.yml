@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # The disk of a runner is too small for both `release` and `stock-readme`. Five parts keep them apart.
+        # A part is every fifth line of `.ci/full list`. No part may get both `release` and `stock-readme`: its disk is too small.
         part: [1/5, 2/5, 3/5, 4/5, 5/5]
     uses: ./.github/workflows/test.yml
     with:

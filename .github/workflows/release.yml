@@ -20,15 +20,13 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0
           persist-credentials: false
-      - name: The tag names the version, and no shard is stale
+      - name: The tag names the version
         if: github.ref_type == 'tag'
         run: |
           version=${GITHUB_REF_NAME#v}
           grep -Fx "version = \"$version\"" Cargo.toml || { echo "Cargo.toml has another version than $version"; exit 1; }
           grep -Fx "## $version" CHANGELOG.md || { echo "CHANGELOG.md has no section $version"; exit 1; }
-          make stale
 
   gate:
     needs: check

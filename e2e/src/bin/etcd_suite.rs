@@ -1,12 +1,11 @@
 //! `make etcd-suite`: runs etcd's own client suite on Cairn, in all cluster configurations. It fails if a test fails
 //! that is not in `EXCUSED`, the list of known failures, or if a test in that list does not fail.
 //!
-//! The summary names the tests that passed only when they were retried. If `CAIRN_REMARK` is the path of a file, that
-//! line is also written there. It ends up in `e2e/full.txt`.
+//! The summary names the tests that passed only when they were retried.
 
 #![allow(clippy::unwrap_used)]
 
-use std::{env, fs, process::ExitCode};
+use std::process::ExitCode;
 
 use clap::Parser;
 use e2e::{
@@ -81,9 +80,6 @@ fn main() -> ExitCode {
     );
     if let Some(remark) = second_try_remark(&outcomes) {
         println!("of those that did not fail, {remark}");
-        if let Some(file) = env::var_os("CAIRN_REMARK") {
-            fs::write(file, format!("{remark}\n")).unwrap();
-        }
     }
 
     match problem_count {

@@ -19,7 +19,7 @@ impl Checkout {
         let checkout = Self(tempfile::tempdir().unwrap());
         copy(&root().join(".ci"), &checkout.0.path().join(".ci"));
         assert_success(checkout.run(
-            "mkdir bin e2e a b && touch a/lib.rs b/lib.rs Cargo.lock Cargo.toml e2e/full.txt
+            "mkdir bin e2e a b && touch a/lib.rs b/lib.rs Cargo.toml
              echo go 1.26.0 > e2e/go.mod && echo bin > .gitignore
              git init -q && git config user.name test && git config user.email test@example.org",
         ));
@@ -52,14 +52,20 @@ impl Checkout {
         shell.envs([("PATH", &*path), ("CARGO_FLAGS", "")]);
         shell.output().unwrap().into()
     }
+}
 
-    /// The names of the stale shards.
-    fn stale(&self) -> Vec<String> {
-        let outcome = self.run(".ci/full stale");
-        assert_eq!(outcome.code == 0, outcome.output.is_empty(), "{outcome:?}");
-        let name = |line: &str| line.split(' ').next().unwrap().to_owned();
-        outcome.output.lines().map(name).collect()
-    }
+/// The shards that have failed, according to the commands that the output of `.ci/full full` gives to repeat them.
+fn failed_shards(outcome: &Outcome) -> Vec<&str> {
+    let mut names: Vec<&str> = outcome
+        .output
+        .lines()
+        .filter(|line| line.contains(" failed "))
+        .filter_map(|line| line.split_once("make full SHARD=")?.1.split_once(" SEED="))
+        .map(|(name, _)| name)
+        .collect();
+    names.sort_unstable();
+    names.dedup();
+    names
 }
 
 #[test]
@@ -115,50 +121,21 @@ fn all_problems_are_named_before_any_installation() {
 }
 
 #[test]
-fn shard_is_stale_after_a_change_of_what_it_covers() {
-    let checkout = Checkout::with_shards("shard first a true; shard second b true");
-    assert_eq!(checkout.stale(), ["first", "second"]);
-    for (change, stale) in [
-        ("echo 'version = 2' >> Cargo.lock", &[][..]),
-        ("echo changed > a/lib.rs", &["first"]),
-        ("sed -i 's/b true/b :/' .ci/shards", &["second"]),
-        ("echo 'version = 2' >> Cargo.toml", &[]),
-        ("echo 'lto = true' >> Cargo.toml", &["first", "second"]),
-        ("touch a.rs", &["first"]),
-        ("touch b/new.rs", &["second"]),
-        ("echo 'checksum = 2' >> Cargo.lock", &["first", "second"]),
-    ] {
-        assert_success(checkout.run(&format!(".ci/full full && {change}")));
-        assert_eq!(checkout.stale(), stale, "{change}");
-        assert_eq!(checkout.run(".ci/full full").code, 2, "not committed");
-        assert_success(checkout.run("git add . && git commit -qm change"));
-        assert_eq!(checkout.stale(), stale, "{change}, committed");
-    }
-}
-
-#[test]
-fn new_version_alone_leaves_shards_fresh() {
-    let checkout = Checkout::with_shards("shard chart a true; shard release Cargo.toml true");
-    assert_success(checkout.run(
-        r#"echo 'version = "0.1.0"' | tee Cargo.toml a/Chart.yaml
-           git add . && git commit -qm versions && .ci/full full"#,
-    ));
-    for (change, stale) in [
-        ("sed -i s/0.1.0/0.1.1/ Cargo.toml a/Chart.yaml", &[][..]),
-        ("echo '[profile.release]' >> Cargo.toml", &["release"]),
-        ("echo more >> a/Chart.yaml", &["chart", "release"]),
-    ] {
-        assert_success(checkout.run(change));
-        assert_eq!(checkout.stale(), stale, "{change}");
-    }
-}
-
-#[test]
-fn shard_that_fails_or_runs_no_test_stays_stale() {
+fn shard_fails_if_its_command_fails_or_runs_no_test() {
     let checkout =
-        Checkout::with_shards("shard empty a marked; shard failing a false; shard good a true");
-    assert_eq!(checkout.run(".ci/full full").code, 1);
-    assert_eq!(checkout.stale(), ["empty", "failing"]);
+        Checkout::with_shards("shard empty marked; shard failing false; shard good true");
+    let outcome = checkout.run(".ci/full full");
+    assert_eq!(outcome.code, 1, "{outcome:?}");
+    assert_eq!(failed_shards(&outcome), ["empty", "failing"]);
+}
+
+#[test]
+fn failed_shard_prints_the_command_that_repeats_it() {
+    let checkout = Checkout::with_shards("shard rare '[ $CAIRN_SEED != 7 ]'; shard sure true");
+    assert_success(checkout.run("SEED=8 .ci/full soak"));
+    let outcome = checkout.run("SEED=7 .ci/full soak");
+    let end = "make soak SHARD=rare SEED=7\n1 of 2 shards passed";
+    assert!(outcome.output.contains(end), "{outcome:?}");
 }
 
 #[test]
@@ -166,13 +143,14 @@ fn lanes_run_side_by_side_and_each_failure_counts() {
     let checkout = Checkout::with_shards(
         r#"lane_of() { echo $1; }
            meet() { touch bin/$name.began && timeout 60 sh -c 'until [ $(ls bin/*.began | wc -l) = 3 ]; do sleep 0.1; done'; }
-           for lane in kubernetes servers computing; do shard $lane a 'meet && [ $name != $FAILING ]'; done
-           shard alone a '[ $(wc -l < e2e/full.txt) = 3 ] && [ $name != $FAILING ]'"#,
+           for lane in kubernetes servers computing; do shard $lane 'meet && touch bin/$name.ended && [ $name != $FAILING ]'; done
+           shard alone '[ $(ls bin | grep -c ended) = 3 ] && [ $name != $FAILING ]'"#,
     );
     for lane in ["kubernetes", "servers", "computing", "alone"] {
-        let run = format!("rm -f bin/*.began; : > e2e/full.txt; FAILING={lane} .ci/full full");
-        assert_eq!(checkout.run(&run).code, 1, "{lane}");
-        assert_eq!(checkout.stale(), [lane]);
+        let run = format!("rm -f bin/*.began bin/*.ended; FAILING={lane} .ci/full full");
+        let outcome = checkout.run(&run);
+        assert_eq!(outcome.code, 1, "{outcome:?}");
+        assert_eq!(failed_shards(&outcome), [lane]);
     }
 }
 
@@ -181,11 +159,11 @@ fn workers_of_a_lane_run_each_shard_once() {
     let checkout = Checkout::with_shards(
         r#"lane_of() { echo kubernetes; }
            meet() { echo $name >> bin/began && timeout 60 sh -c 'until [ $(wc -l < bin/began) -ge 3 ]; do sleep 0.1; done'; }
-           for number in 1 2 3 4 5; do shard $number a meet; done"#,
+           for number in 1 2 3 4 5; do shard $number meet; done"#,
     );
     assert_eq!(checkout.run("AT_ONCE=0 .ci/full full").code, 2);
 
-    let output = assert_success(checkout.run("AT_ONCE=3 .ci/full full && .ci/full stale"));
+    let output = assert_success(checkout.run("AT_ONCE=3 .ci/full full"));
     assert!(output.contains("5 of 5 shards passed"), "{output}");
     let began = assert_success(checkout.run("sort bin/began | xargs"));
     assert_eq!(began, "1 2 3 4 5\n");
@@ -194,11 +172,11 @@ fn workers_of_a_lane_run_each_shard_once() {
 #[test]
 fn tool_that_does_not_build_fails_only_its_shard() {
     let checkout =
-        Checkout::with_shards("shard first a true broken; shard second a '[ -e bin/good ]' good");
+        Checkout::with_shards("shard first true broken; shard second '[ -e bin/good ]' good");
     checkout.stand_in(".ci/tools", "[ $1 != broken ] && touch bin/$1");
-    let outcome = checkout.run("git commit -qam tools && .ci/full full");
+    let outcome = checkout.run(".ci/full full");
     assert_eq!(outcome.code, 1, "{outcome:?}");
-    assert_eq!(checkout.stale(), ["first"]);
+    assert_eq!(failed_shards(&outcome), ["first"]);
 }
 
 #[test]
@@ -235,60 +213,13 @@ fn checkouts_that_share_a_cache_build_and_lint_their_own_code() {
 
 #[test]
 fn settings_of_the_shell_do_not_reach_a_shard() {
-    let checkout = Checkout::with_shards("shard faults a '! printenv CAIRN_FAULTS'");
+    let checkout = Checkout::with_shards("shard faults '! printenv CAIRN_FAULTS'");
     assert_success(checkout.run("CAIRN_FAULTS=none .ci/full full"));
 }
 
 #[test]
-fn edit_during_a_run_leaves_no_result() {
-    let checkout =
-        Checkout::with_shards("shard edited a 'echo mended > a/lib.rs && git checkout -q a'");
-    assert_eq!(checkout.run(".ci/full full").code, 2);
-    assert_eq!(checkout.stale(), ["edited"]);
-}
-
-#[test]
-fn only_another_build_during_a_run_leaves_no_result() {
-    for (event, code) in [
-        ("build own", 0),
-        ("ln own linked", 0),
-        ("build other", 2),
-        ("build other && build own", 2),
-    ] {
-        // As cargo does it: a link that is right stays, and the list of sources is always written.
-        let checkout = Checkout::with_shards(&format!(
-            "build() {{ [ $1 -ef cairn ] || ln -f $1 cairn; echo $1 > cairn.d; }}
-             shard first a 'cd $programs && sleep 0.1 && {event}'"
-        ));
-        let outcome = checkout.run(
-            "mkdir bin/debug && (cd bin/debug && touch own other cairn.d && ln own cairn)
-             CARGO_TARGET_DIR=bin .ci/full full",
-        );
-        assert_eq!(outcome.code, code, "{event}: {outcome:?}");
-        let stale: &[&str] = if code == 0 { &[] } else { &["first"] };
-        assert_eq!(checkout.stale(), stale, "{event}");
-    }
-}
-
-#[test]
-fn failure_outlasts_other_seeds_shorter_runs_and_merges() {
-    let checkout = Checkout::with_shards("shard rare a '[ $CAIRN_SEED != 7 -o -e bin/mended ]'");
-    for (script, code) in [
-        ("SEED=7 .ci/full full", 1),
-        (".ci/full full", 1),
-        (".ci/full soak", 1),
-        ("touch bin/mended && .ci/full full", 1),
-        (".ci/full soak", 0),
-        ("echo rare failed >> e2e/full.txt && .ci/full stale", 1),
-    ] {
-        assert_eq!(checkout.run(script).code, code, "{script}");
-        assert_eq!(checkout.stale().is_empty(), code == 0, "{script}");
-    }
-}
-
-#[test]
 fn root_sees_the_edits_of_another_user_and_leaves_the_history_alone() {
-    let checkout = Checkout::with_shards("shard first a true");
+    let checkout = Checkout::with_shards("shard first 'git status'");
     // Only the time of the index shows that the file may have changed since it was added.
     let output = assert_success(checkout.run(
         "git config core.trustctime false && git config core.checkStat minimal
@@ -297,8 +228,7 @@ fn root_sees_the_edits_of_another_user_and_leaves_the_history_alone() {
          CARGO_TARGET_DIR=$PWD/bin/target .ci/mirrored cat a/lib.rs && find .git -user 0",
     ));
     assert_eq!(output, "new\n");
-    let outcome = checkout.run(".ci/full full");
-    assert!(outcome.errors.contains("commit first"), "{outcome:?}");
+    assert_success(checkout.run(".ci/full full"));
 }
 
 #[test]
