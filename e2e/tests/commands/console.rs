@@ -252,6 +252,12 @@ fn save_changes_only_what_was_edited_and_warns_of_broken_json() {
         "value=[1,&anyway=1",
     );
     assert_eq!(store.list("k")[0].value(), b"[1,");
+
+    store.put(&["leased"], b"v", store.grant(1));
+    let save = attribute_before(&tab.get("/edit?key=leased"), "action", "<textarea");
+    wait_until("the end of the lease", || store.list("leased").is_empty());
+    assert_has(&tab.send("POST", &save, "value=w"), "without a lease");
+    assert!(store.list("leased").is_empty());
 }
 
 #[test]

@@ -56,7 +56,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("engine", Io, "failpoint mvcc"),
     ("logging", Io, "config"),
     ("mtls", Io, "contract cutover planner proto tls"),
-    ("oidc", Io, "address jwt reload tls"),
+    ("oidc", Io, "address jwt reload tls units"),
     ("proxy", Io, "address connector metrics proto tls"),
     // (crate, layer, the workspace crates that it may depend on)
     ("api", Io, "audit budget failpoint http2 limiter logging metrics proto rest spans state succession"),

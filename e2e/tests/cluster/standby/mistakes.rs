@@ -443,6 +443,10 @@ fn changed_password_is_read_again_at_both_sites() {
     let (mut east, mut west) = start_pair_with_password(folder.path(), "first");
     enable_auth(&mut east, &mut west, "second");
     wait_for_problem(&west, "authentication failed");
+    for (password, hint) in [("", "file is empty"), ("second \n", "ends with a space")] {
+        fs::write(folder.path().join("password"), password).unwrap();
+        wait_for_problem(&west, hint);
+    }
 
     fs::write(folder.path().join("password"), "second").unwrap();
     wait_until_green(&west);

@@ -117,7 +117,9 @@ impl Rules {
             .map_err(|_| Error("it is not UTF-8: save it in that encoding".into()))?;
         // Skip a byte order mark.
         let rules: Option<Self> = serde_saphyr::from_str(text.trim_start_matches('\u{feff}'))
-            .map_err(|error| Error(error.without_snippet().to_string()))?;
+            .map_err(|error| {
+                Error(error.without_snippet().to_string() + &units::no_break_space_hint(text))
+            })?;
         let rules = rules.unwrap_or_default();
         rules.check().map_err(Error)?;
         Ok(rules)

@@ -137,6 +137,10 @@ fn invalid_file_is_refused_with_location() {
         ),
         ("fairShare: {seats: 0}", "fairShare.seats"),
         ("maxWaitSeconds: 61", "0 to 60"),
+        (
+            "clients:\n- name: a\n  watches:\u{a0}1",
+            "line 3 has a no-break space",
+        ),
     ] {
         let error = Rules::parse(text.as_bytes()).unwrap_err().to_string();
         assert!(error.contains(expected_text), "{text}: {error}");

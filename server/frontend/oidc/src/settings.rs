@@ -87,9 +87,9 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Vec<Issuer>, String> {
     }
     let file: File = serde_saphyr::from_str(text).map_err(|error| {
         // The first line has the problem and its position. The others quote the file.
-        let text = error.to_string();
-        let line = text.lines().next().unwrap_or_default();
-        line.trim_start_matches("error: ").to_owned()
+        let error = error.to_string();
+        let line = error.lines().next().unwrap_or_default();
+        line.trim_start_matches("error: ").to_owned() + &units::no_break_space_hint(text)
     })?;
     if file.issuers.len() > MAX_ISSUERS {
         return Err(format!("it has more than {MAX_ISSUERS} issuers"));

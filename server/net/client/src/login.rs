@@ -95,6 +95,7 @@ impl Login {
         };
         let current = self.password_source.as_ref().and_then(|read| read());
         let password = current.unwrap_or(password);
+        let oddity = find_oddity(&password).filter(|_| self.password_source.is_some());
         let request = to_request(AuthenticateRequest { name, password });
         let token = match AuthClient::new(channel).authenticate(request).await {
             Ok(response) => {
@@ -110,7 +111,17 @@ impl Login {
             Err(status) if self.allows_disabled_auth && status.message().contains(NO_COPY) => {
                 return Ok(None);
             }
-            Err(status) => return Err(status),
+            Err(status) => {
+                return Err(
+                    match oddity.filter(|_| status.message().contains("authentication failed")) {
+                        Some(oddity) => Status::new(
+                            status.code(),
+                            format!("{}: the password file {oddity}", status.message()),
+                        ),
+                        None => status,
+                    },
+                );
+            }
         };
         self.token.lock().clone_from(&token);
         Ok(token)
@@ -142,4 +153,17 @@ pub fn with_token<T>(token: Option<Token>, request: T) -> Request<T> {
         request.metadata_mut().insert("token", token);
     }
     request
+}
+
+/// What a person does not see in a file with this password. Such a password may be right, so it is tried as it is.
+fn find_oddity(password: &str) -> Option<&'static str> {
+    match password {
+        "" => Some("is empty"),
+        _ if password.trim() != password => {
+            Some("begins or ends with a space, which counts as part of the password")
+        }
+        _ => password
+            .contains('\n')
+            .then_some("has several lines, which all count as the password"),
+    }
 }

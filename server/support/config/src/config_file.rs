@@ -40,7 +40,9 @@ pub(crate) fn parse(
     bytes: &[u8],
     warnings: &mut Vec<String>,
 ) -> Result<BTreeMap<&'static str, String>, Error> {
-    let invalid = |problem: String| Error::Invalid(format!("the config file {path}: {problem}"));
+    let space_hint = units::no_break_space_hint(&yaml::decode(bytes).unwrap_or_default());
+    let invalid =
+        |problem: String| Error::Invalid(format!("the config file {path}: {problem}{space_hint}"));
     let entries = match yaml::parse(bytes).map_err(invalid)? {
         None => Vec::new(),
         Some(Node::Mapping(entries)) => entries,
@@ -49,7 +51,9 @@ pub(crate) fn parse(
 
     let mut settings = FileSettings {
         path,
+        space_hint: &space_hint,
         values: BTreeMap::new(),
+        misspelled: Vec::new(),
         warnings,
     };
     for (key, value) in entries {
@@ -58,7 +62,7 @@ pub(crate) fn parse(
         let flag_prefix = match key.as_str() {
             DISCOVERY_SECTION => {
                 for (key, value) in discovery_flags(&value) {
-                    settings.set(&key, value)?;
+                    settings.set("", &key, value)?;
                 }
                 continue;
             }
@@ -66,7 +70,7 @@ pub(crate) fn parse(
             PEER_TLS_SECTION => "peer-",
             SOCKET_SECTION => "socket-",
             _ => {
-                settings.set(&key, &value)?;
+                settings.set("", &key, &value)?;
                 continue;
             }
         };
@@ -87,27 +91,33 @@ pub(crate) fn parse(
                 ("", "allowed-hostname") => "client-cert-allowed-hostname".to_owned(),
                 (flag_prefix, key) => format!("{flag_prefix}{key}"),
             };
-            settings.set(&key, &value)?;
+            settings.set(flag_prefix, &key, &value)?;
         }
     }
+    settings.warn_of_open_ports();
     Ok(settings.values)
 }
 
 /// The flag values and the warnings that a config file has produced so far.
 struct FileSettings<'a> {
     path: &'a str,
+    /// Ends each complaint, because such a space may be its cause.
+    space_hint: &'a str,
     values: BTreeMap<&'static str, String>,
+    /// The flags and sections that ignored keys seem to mean.
+    misspelled: Vec<String>,
     warnings: &'a mut Vec<String>,
 }
 
 impl FileSettings<'_> {
-    /// Sets a flag, unless the value is null. As in etcd, the last value of a duplicate key wins.
-    fn set(&mut self, key: &str, value: &Node) -> Result<(), Error> {
-        let path = self.path;
+    /// Sets a flag, unless the value is null. As in etcd, the last value of a duplicate key wins. `key` begins with the
+    /// `flag_prefix` of its section.
+    fn set(&mut self, flag_prefix: &str, key: &str, value: &Node) -> Result<(), Error> {
+        let (path, space_hint) = (self.path, self.space_hint);
         // `problem` continues the sentence, so it begins with a colon or a comma.
         let invalid = |problem| {
             Error::Invalid(format!(
-                "the config file {path}: the value of {key:?}{problem}"
+                "the config file {path}: the value of {key:?}{problem}{space_hint}"
             ))
         };
         if value.is_null() {
@@ -126,9 +136,7 @@ impl FileSettings<'_> {
             Some(flag) => (flag.name, flag.kind),
             None if key == CLIENT_ALLOWED_CN => (CLIENT_ALLOWED_CN, Kind::Text),
             None => {
-                let hint = removal_hint(key);
-                self.warnings
-                    .push(format!("unrecognized key {key:?} in the config file{hint}"));
+                self.ignore(flag_prefix, key);
                 return Ok(());
             }
         };
@@ -157,6 +165,46 @@ impl FileSettings<'_> {
             self.warnings.push(warning);
         }
         Ok(())
+    }
+
+    /// As in etcd, an unknown key has no effect.
+    fn ignore(&mut self, flag_prefix: &str, key: &str) {
+        let written = key.strip_prefix(flag_prefix).unwrap_or(key);
+        let spelling = written.trim().replace('_', "-");
+        let meant = format!("{flag_prefix}{spelling}");
+        let is_known =
+            find(&meant).is_some() || [CLIENT_TLS_SECTION, PEER_TLS_SECTION].contains(&&*meant);
+        let hint = match () {
+            () if !written.is_ascii() => self.space_hint.to_owned(),
+            () if is_known && spelling != written => {
+                format!("; it has no effect unless you write {spelling:?}")
+            }
+            () => removal_hint(key),
+        };
+        self.warnings
+            .push(format!("unrecognized key {key:?} in the config file{hint}"));
+        self.misspelled.push(meant);
+    }
+
+    /// Says so if an ignored key was the only one to demand certificates at a port.
+    fn warn_of_open_ports(&mut self) {
+        for (port, prefix, section) in [
+            ("client", "", CLIENT_TLS_SECTION),
+            ("peer", "peer-", PEER_TLS_SECTION),
+        ] {
+            let flags =
+                ["trusted-ca-file", "client-cert-auth"].map(|name| format!("{prefix}{name}"));
+            let is_meant = |key: &String| key == section || flags.contains(key);
+            let is_set = |flag: &String| {
+                let value = self.values.get(flag.as_str());
+                value.is_some_and(|value| !["", "false"].contains(&value.as_str()))
+            };
+            if self.misspelled.iter().any(is_meant) && !flags.iter().any(is_set) {
+                self.warnings.push(format!(
+                    "the {port} port is open to anyone: the key that would make it demand a certificate is misspelled"
+                ));
+            }
+        }
     }
 }
 

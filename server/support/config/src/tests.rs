@@ -337,6 +337,57 @@ fn config_file_overrides_flags_and_variables() {
 }
 
 #[test]
+fn misspelled_key_in_config_file_is_explained() {
+    let warnings = |file| match parse_all_sources(&["--config-file=x"], &[], file).unwrap() {
+        Command::Run(config) => config.warnings.join("\n"),
+        other => panic!("{other:?}"),
+    };
+    let spelling = "unless you write \"trusted-ca-file\"";
+    for (file, hint, open_port) in [
+        (
+            "client-transport-security:\n  trusted_ca_file: ca\n",
+            spelling,
+            Some("client"),
+        ),
+        (
+            "peer-transport-security:\n  trusted_ca_file: ca\n",
+            spelling,
+            Some("peer"),
+        ),
+        (
+            "client_transport_security:\n  trusted-ca-file: ca\n",
+            "\"client-transport-security\"",
+            Some("client"),
+        ),
+        (
+            "client-transport-security:\n\u{a0} client-cert-auth: true\n",
+            "line 2 has a no-break space",
+            Some("client"),
+        ),
+        (
+            "client-transport-security:\n  client_cert_auth: true\n  trusted-ca-file: ca\n",
+            "\"client-cert-auth\"",
+            None,
+        ),
+        ("data_dir: d\n", "\"data-dir\"", None),
+    ] {
+        let text = warnings(file);
+        let port = ["client", "peer"]
+            .into_iter()
+            .find(|port| text.contains(&format!("the {port} port is open to anyone")));
+        assert!(text.contains(hint) && port == open_port, "{file}: {text}");
+    }
+
+    let error = |file| {
+        parse_all_sources(&["--config-file=x"], &[], file)
+            .unwrap_err()
+            .to_string()
+    };
+    assert!(error("# a\u{a0}comment\nname:\u{a0}m\n").contains("line 2 has a no-break space"));
+    assert!(error("pre-vote: true\u{a0}\n").contains("line 1 has a no-break space"));
+}
+
+#[test]
 fn empty_and_zero_values_match_etcd() {
     // Zero selects the default, or no limit. An empty value and a trailing comma are accepted.
     let zeros = config_from_args(&[

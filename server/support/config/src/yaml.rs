@@ -107,7 +107,7 @@ impl fmt::Display for Node {
 }
 
 /// Decodes a file. PowerShell writes UTF-16, and editors on Windows add a byte order mark to UTF-8.
-fn decode(bytes: &[u8]) -> Result<String, String> {
+pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
     let decode_utf16 = |bytes: &[u8], read_code_unit: fn([u8; 2]) -> u16| {
         let (units, rest) = bytes.as_chunks::<2>();
         let text: Result<String, _> =

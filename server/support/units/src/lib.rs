@@ -1,6 +1,6 @@
 //! Reads times, durations and sizes as people write them, and as Cairn prints them.
 //!
-//! Owns: their syntax in flags, files and forms.
+//! Owns: their syntax in flags, files and forms, and the hint at a space that only looks like one.
 //!
 //! Must never know: a clock, or what a value is used for.
 //!
@@ -93,6 +93,22 @@ pub fn parse_size(text: &str) -> Option<u64> {
     };
     // Both conversions saturate.
     bytes.filter(|bytes| *bytes < u64::MAX)
+}
+
+/// What to append to a complaint about a file that has a no-break space outside of its comments. Web pages and word
+/// processors put those into text that is copied from them.
+pub fn no_break_space_hint(file: &str) -> String {
+    let has_one = |line: &str| {
+        let mut setting = line.chars().take_while(|character| *character != '#');
+        setting.any(|character| matches!(character, '\u{a0}' | '\u{2007}' | '\u{202f}'))
+    };
+    let hint = |index| {
+        format!(
+            "; line {} has a no-break space: replace it with an ordinary space",
+            index + 1
+        )
+    };
+    file.lines().position(has_one).map(hint).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -197,6 +197,15 @@ pub(crate) async fn save(
         Ok(Some(Conflict(Some(kv)))) if kv.value == text => {
             return Ok(Outcome::GoTo(Link::to_span("/key", &span)));
         }
+        Ok(Some(Conflict(None))) => {
+            let notice = html! {
+                p.notice.warning {
+                    strong { "Not saved: this key was deleted, or its lease has ended. " }
+                    "Saving again creates the key without a lease, so it never expires."
+                }
+            };
+            (StatusCode::CONFLICT, None, notice)
+        }
         Ok(Some(Conflict(current))) => {
             text = merge(base, &text, current.as_ref()).unwrap_or(text);
             let values = [
