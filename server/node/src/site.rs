@@ -719,10 +719,26 @@ pub(crate) async fn look_for_successor(shared: &Arc<Shared>) -> anyhow::Result<(
             && other.has_leader
             && other.site != shared.site.config.site.name
     });
+    let is_own_cluster = |other: &SiteStatus| {
+        other.role() != SiteRole::Standby
+            && (&other.site, &other.cluster_id)
+                == (&shared.site.config.site.name, &cluster_id(shared))
+    };
+    let mistake = (answers
+        .statuses
+        .iter()
+        .find(|(_, other)| is_own_cluster(other)))
+    .map(|(member, _)| {
+        format!(
+            "its --cairn-remote has {}, which is a member of its own site",
+            member.endpoint
+        )
+    });
     *shared.site.other.lock() = OtherSite {
         error: (!answers.errors.is_empty()
             && (answers.statuses.is_empty() || answers.is_login_refused))
-            .then(|| answers.errors.join("; ")),
+            .then(|| answers.errors.join("; "))
+            .or(mistake),
         rival: rival.map(|rival| rival.cluster_id.clone()),
     };
 

@@ -430,11 +430,9 @@ pub async fn ask_neighbours(
     site: &str,
     members: &[FirstMember],
 ) -> Vec<SiteStatus> {
-    let reports = ask_members(peers, site, members)
-        .await
-        .into_iter()
-        .flatten();
-    reports.map(|report| report.status).collect()
+    let mut statuses = ask_voters(peers, members).await;
+    statuses.retain(|status| status.site == site);
+    statuses
 }
 
 /// The reports of those members of the site that answer.

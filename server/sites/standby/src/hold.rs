@@ -400,11 +400,13 @@ impl Standby {
             }) if !self.has_moved_from(&status) => (status, digest),
             _ => self.stop_following().await?,
         };
+        // The indexes of another log say nothing about what the fork has.
+        let has_diverged = self.following().has_diverged;
         self.restart_as(&match relate(&status, digest, &fork) {
             Relation::Equal if !status.differs && status.index > 0 => Record::Promoting(fork),
             relation => Record::Joining {
                 fork,
-                keep_data: relation == Relation::Ahead,
+                keep_data: relation == Relation::Ahead || has_diverged,
             },
         })
     }

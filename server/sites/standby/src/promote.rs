@@ -17,7 +17,8 @@ use client::describe_status;
 use futures::future::{join, join_all};
 use process::format_error;
 use proto::cairnpb::{
-    FirstMember, Fork, Promote, SiteChanged, SiteRole, Unfence, promote::Way, site_change::Change,
+    FirstMember, Fork, Promote, SiteChanged, SiteRole, SiteStatus, Unfence, promote::Way,
+    site_change::Change,
 };
 use succession::{
     Fence, Token,
@@ -31,7 +32,7 @@ use tonic::Code;
 use tracing::{info, warn};
 
 use crate::{
-    Standby,
+    Standby, ask_neighbours,
     hold::{self, Goal, HOLD_TIMEOUT, PEER_TIMEOUT, POLL_INTERVAL, Report, Request},
     remote::{WITHOUT_CLAIM_HINT, within_timeout},
     role::new_cluster,
@@ -371,11 +372,20 @@ impl Attempt<'_> {
             self.standby.ask_primary().await,
         );
         let primary: Vec<_> = primary.iter().map(|(_, status)| status).collect();
-        let own: Vec<_> = self
-            .reserved
+        // A member that could not restart has refused to take part, and would still be asked to join.
+        let all = ask_neighbours(&self.standby.peers, site, &self.members).await;
+        let is_left_out = |own: &&SiteStatus| {
+            !self
+                .reserved
+                .iter()
+                .any(|(member, _)| member.name == own.member)
+        };
+        let blocked = all
             .iter()
-            .map(|(_, report)| &report.status)
-            .collect();
+            .filter(is_left_out)
+            .filter(|own| own.blocks_handover);
+        let reserved = self.reserved.iter().map(|(_, report)| &report.status);
+        let own: Vec<_> = reserved.chain(blocked).collect();
         let find = |way: Handover| {
             way.find_obstacles(&primary, site, &own, self.members.len() - own.len())
         };

@@ -20,9 +20,12 @@ pub enum Handover {
 }
 
 impl Handover {
-    /// The way that the settings of a standby's member allow.
-    pub fn of(standby: &SiteStatus) -> Self {
-        if standby.feed == JOURNAL && standby.delay_millis == 0 {
+    /// The way that the settings of a standby's members allow.
+    pub fn of(standby: &[&SiteStatus]) -> Self {
+        if standby
+            .iter()
+            .any(|own| own.feed == JOURNAL && own.delay_millis == 0)
+        {
             Self::Switchover
         } else {
             Self::TwoSteps

@@ -19,7 +19,7 @@ use serde_json::json;
 use succession::{
     agreement::{check_one_cluster, majority, roll_of},
     fork::{find_abandoned, first_revision, has_copy_of, needs_kept_data},
-    handover::Handover,
+    handover::{Handover, JOURNAL},
     text::{describe_lag, find_problem, format_time, role_name},
 };
 use tokio::time::{Instant, sleep};
@@ -127,6 +127,8 @@ async fn change(
         (
             !status.site.is_empty(),
             is_listed(status),
+            // A member that reads only the archive cannot fence the primary.
+            status.feed == JOURNAL,
             status.index,
             status.has_leader,
         )
@@ -575,10 +577,15 @@ fn check_handovers(answers: &SiteStatuses) -> Vec<String> {
     let (standbys, primary): (Vec<_>, Vec<_>) =
         statuses.partition(|status| status.role() == SiteRole::Standby);
     let sites: BTreeSet<&String> = standbys.iter().map(|status| &status.site).collect();
+    if sites.is_empty() && primary.iter().any(|own| own.knows_other_site == Some(true)) {
+        eprintln!(
+            "No endpoint is a member of the standby, so this status does not say whether the standby can take over."
+        );
+    }
     let check = |site: &String| {
         let mut members = standbys.clone();
         members.retain(|status| status.site == *site);
-        let way = Handover::of(members[0]);
+        let way = Handover::of(&members);
         if way == Handover::TwoSteps {
             eprintln!(
                 "Site {} is delayed, or reads only the archive. So it takes over by 'cairn standby demote' and 'promote', \

@@ -77,6 +77,15 @@ fn member_without_the_settings_of_its_site_stops_only_planned_changes() {
     assert_ne!(east.client_of(1..2).run("put key value").code, 0);
 }
 
+#[test]
+fn primary_whose_remote_is_its_own_site_is_not_green() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut east = Site::new(folder.path(), "east", 1);
+    let own = east.remote_flag();
+    east.start_primary(&[own]);
+    wait_for_problem(&east, "a member of its own site");
+}
+
 /// Sites whose standby has a clock with this offset, once it has reported that.
 fn start_pair_with_clock(folder: &Path, offset: &str) -> (Site, Site) {
     let clock = Clock::new(folder.join("clock"));

@@ -165,7 +165,7 @@ fn flags(
         format!("https:// in its client URLs, and a certificate of the same CA for those of {names} that clients use")
     }));
     if settings.certificate.is_some() {
-        lines.push("--client-cert-auth and --trusted-ca-file, if etcd has them".to_owned());
+        lines.push("--client-cert-auth, --trusted-ca-file and --client-crl-file as etcd has them, with the same files".to_owned());
     }
     lines.push(
         "etcd's flags for auto-compaction and request limits, which this check cannot see"
