@@ -30,6 +30,8 @@ const DEFAULT_BUDGET_BYTES: usize = 128 << 20;
 /// hub's lock meanwhile, so watchers read a larger batch from history instead.
 const MAX_BATCH_CHANGES: usize = 32 << 10;
 const MAX_BATCH_BYTES: usize = 32 << 20;
+/// The same for the pairs of an event and an interest that may contain it. Many ranges that overlap multiply them.
+const MAX_BATCH_PAIRS: usize = 1 << 19;
 /// The watch ID of a rejected create request, and of a progress response for all watchers of a stream.
 const NO_WATCHER: i64 = -1;
 
@@ -374,9 +376,13 @@ impl Hub {
     pub fn publish(&mut self, events: &[RevisionEvents], revision: i64) -> PublishOutcome {
         // Each watcher gets one response, however many events the batch has for it.
         let mut matched: FxHashMap<InterestId, Vec<(i64, &Event)>> = FxHashMap::default();
+        let mut pair_count = 0;
         for revision_events in events {
             for event in &revision_events.events {
-                self.index.find(&event.key, |interest| {
+                if pair_count > MAX_BATCH_PAIRS {
+                    return self.leave_to_history(events, revision);
+                }
+                pair_count += self.index.find(&event.key, |interest| {
                     let matching_events = matched.entry(interest).or_default();
                     matching_events.push((revision_events.revision, event));
                 });
@@ -392,6 +398,27 @@ impl Hub {
         outcome.wake.sort_unstable();
         outcome.wake.dedup();
         outcome
+    }
+
+    /// Like [`Hub::publish_in_history`], for a batch whose events are made already.
+    fn leave_to_history(&mut self, events: &[RevisionEvents], revision: i64) -> PublishOutcome {
+        let events = events.iter().flat_map(|revision| &revision.events);
+        let mut changed: Vec<_> = events.map(|event| &event.key).collect();
+        changed.sort_unstable();
+        let is_changed = |keys: &Keys| {
+            let first = changed.partition_point(|key| *key < keys.lower());
+            changed.get(first).is_some_and(|key| keys.contains(key))
+        };
+        let groups = self
+            .index
+            .groups()
+            .filter(|group| is_changed(&group.interest.keys));
+        let affected = groups.flat_map(|group| &group.watchers).copied().collect();
+        self.advance_and_unsync(revision, affected);
+        PublishOutcome {
+            wake: Vec::new(),
+            behind: true,
+        }
     }
 
     /// Call this after the store was replaced by a later state of the same history, at `revision`. Synced watchers read

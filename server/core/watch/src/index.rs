@@ -115,16 +115,23 @@ impl Index {
         self.groups.get(&interest_id)
     }
 
-    /// Calls `on_match` with every interest that contains the key.
-    pub fn find(&self, key: &[u8], mut on_match: impl FnMut(InterestId)) {
-        for interest_id in self.keys.get(key).into_iter().flatten() {
-            on_match(*interest_id);
-        }
-        for (interest_id, range) in self.candidate_ranges(key) {
-            if range.contains(key) {
-                on_match(*interest_id);
-            }
-        }
+    /// Calls `on_match` with every interest that contains the key. Returns how many interests it has looked at.
+    pub fn find(&self, key: &[u8], mut on_match: impl FnMut(InterestId)) -> usize {
+        let mut count = 0;
+        self.candidates(key).for_each(|found| {
+            found.into_iter().for_each(&mut on_match);
+            count += 1;
+        });
+        count
+    }
+
+    /// For each interest that may contain the key, its ID if it does.
+    fn candidates(&self, key: &[u8]) -> impl Iterator<Item = Option<InterestId>> {
+        let singles = self.keys.get(key).into_iter().flatten();
+        let ranges = self.candidate_ranges(key);
+        singles.map(|interest_id| Some(*interest_id)).chain(
+            ranges.map(move |(interest_id, range)| range.contains(key).then_some(*interest_id)),
+        )
     }
 
     /// The ranges that are filed under a prefix of the key. No other range can contain it.
@@ -138,14 +145,18 @@ impl Index {
     /// What the watchers of a key need of its change. The previous value is selected if any of them wants it.
     pub fn selection(&self, key: &[u8]) -> Selection {
         let mut selection = Selection::Skip;
-        self.find(key, |interest_id| {
-            let group = self.group(interest_id);
-            if group.is_some_and(|group| group.interest.prev_kv) {
-                selection = Selection::EventWithPrevious;
-            } else if selection == Selection::Skip {
-                selection = Selection::Event;
+        for interest_id in self.candidates(key).flatten() {
+            if self
+                .group(interest_id)
+                .is_some_and(|group| group.interest.prev_kv)
+            {
+                return Selection::EventWithPrevious;
             }
-        });
+            selection = Selection::Event;
+            if self.prev_kv_interest_count == 0 {
+                break;
+            }
+        }
         selection
     }
 

@@ -15,8 +15,8 @@ use crate::{
     watcher::WatcherHandle,
 };
 
-/// Maximum number of queued responses without events in a stream. A slow client that keeps sending requests and reads
-/// nothing is disconnected.
+/// Maximum number of queued responses without events in a stream, beyond one for each watcher. A slow client that keeps
+/// sending requests and reads nothing is disconnected.
 const MAX_CONTROL_RESPONSES: usize = 100_000;
 /// Maximum number of queued responses without events while the memory budget is exceeded.
 const MAX_CONTROL_RESPONSES_OVER_BUDGET: usize = 1000;
@@ -111,7 +111,8 @@ impl Stream {
         } else {
             MAX_CONTROL_RESPONSES
         };
-        self.is_disconnected |= self.control_responses > limit;
+        // All watchers may get a progress notification at once, and another client may have filled the budget.
+        self.is_disconnected |= self.control_responses > limit + self.watchers.len();
     }
 
     /// Drops a watcher's queued events.

@@ -789,6 +789,51 @@ fn memory_of_many_ranges_on_one_stream_is_bounded() {
 }
 
 #[test]
+fn batch_for_many_overlapping_ranges_is_read_from_history() {
+    const WATCHERS: usize = 1000;
+    let mut world = World::new();
+    let [greedy, quiet] = [(); 2].map(|()| world.hub.open_stream());
+    for number in 0..WATCHERS {
+        world.hub.create(greedy, &watch("k", &format!("l{number}")));
+    }
+    world.hub.create(quiet, &watch("other", ""));
+    world.take(greedy);
+
+    world.put(&["k"; 600], b"v");
+    assert!(world.outcome.behind);
+    assert_eq!(world.hub.gauges().slow_watchers, WATCHERS);
+    let (view, mut events) = (world.view(), 0);
+    while world.hub.gauges().slow_watchers > 0 {
+        world.hub.catch_up(&view, 1 << 20).unwrap();
+        let responses = world.hub.take(greedy, usize::MAX).unwrap();
+        events += responses
+            .iter()
+            .map(|response| response.events.count())
+            .sum::<usize>();
+    }
+    assert_eq!(events, 600 * WATCHERS);
+}
+
+#[test]
+fn full_budget_does_not_end_a_stream_with_many_progress_notifications() {
+    const WATCHERS: usize = 1200;
+    let mut world = World::new();
+    let stream = world.hub.open_stream();
+    let request = WatchCreateRequest {
+        progress_notify: true,
+        ..watch("k", "")
+    };
+    for _ in 0..WATCHERS {
+        world.hub.create(stream, &request);
+    }
+    world.take(stream);
+
+    world.hub.set_memory_budget(0);
+    world.hub.notify_progress(stream);
+    assert_eq!(world.take(stream).len(), WATCHERS);
+}
+
+#[test]
 fn watchers_at_old_revisions_hold_up_no_other() {
     let mut world = World::new();
     world.put(&["other"; 200], b"v");
