@@ -3,6 +3,9 @@
 //! Tokio runs tasks in the order of their wake-ups, so each step of a call would wait for all runnable tasks of a client
 //! that floods the server. Here a woken task needs one of its client's few slots before tokio learns of the wake-up, and
 //! keeps it for one poll. The rest wait in that client's own queue. A single client can still keep all workers busy.
+//!
+//! A new task is in tokio's queue before its first poll, so it takes a slot in advance, even one that is not free. A
+//! connection that has started thousands of calls therefore reads no more of them until those have begun.
 
 use std::{
     collections::VecDeque,
@@ -20,9 +23,11 @@ use crate::Connection;
 
 /// Clients are hashed onto this many queues. Two that collide only take turns task by task.
 const QUEUES: usize = 1024;
+/// An empty queue keeps room for this many tasks.
+const RETAINED_TASKS: usize = 512;
 /// A worker that waits for the disk holds up its own task, and the one that it would run next. With this many slots for
 /// each worker, a free worker always has one.
-const SLOTS_PER_WORKER: usize = 2;
+const SLOTS_PER_WORKER: isize = 2;
 /// Tokio looks at the sockets only after dozens of polls, or when it is idle. After a poll of this length, the slot is
 /// passed on behind that look.
 const LONG_POLL: Duration = Duration::from_micros(100);
@@ -35,8 +40,10 @@ struct RunQueue(Mutex<Slots>);
 
 #[derive(Debug)]
 struct Slots {
-    /// 0 while any task waits.
-    free: usize,
+    /// At most 0 while any task waits.
+    free: isize,
+    /// Tasks that have never run. They go first, because a call counts against no other limit until it runs.
+    new: VecDeque<Arc<Task>>,
     waiting: VecDeque<Arc<Task>>,
 }
 
@@ -78,10 +85,13 @@ pub fn scheduled<F: Future>(
 ) -> impl Future<Output = F::Output> {
     let mut future = Box::pin(future);
     let mut running: Option<Running> = None;
+    let mut advance = connection.as_deref().map(Advance::take);
     poll_fn(move |cx| match &connection {
-        Some(connection) => running
-            .get_or_insert_with(|| Running::new(connection, cx.waker()))
-            .poll(connection, future.as_mut()),
+        Some(connection) => {
+            let running = running.get_or_insert_with(|| Running::new(connection, cx.waker()));
+            drop(advance.take());
+            running.poll(connection, future.as_mut())
+        }
         None => future.as_mut().poll(cx),
     })
 }
@@ -90,7 +100,8 @@ impl RunQueues {
     pub fn new(workers: usize) -> Self {
         let queue = |_| {
             Arc::new(RunQueue(Mutex::new(Slots {
-                free: SLOTS_PER_WORKER * workers,
+                free: SLOTS_PER_WORKER * workers as isize,
+                new: VecDeque::new(),
                 waiting: VecDeque::new(),
             })))
         };
@@ -104,10 +115,15 @@ fn queue_of(connection: &Connection) -> &Arc<RunQueue> {
 
 impl RunQueue {
     /// Takes a slot for a task, or else queues the task. Returns its phase.
-    fn enter(&self, task: &Arc<Task>) -> Phase {
-        let mut slots = self.0.lock();
-        if slots.free == 0 {
-            slots.waiting.push_back(Arc::clone(task));
+    fn enter(&self, task: &Arc<Task>, is_new: bool) -> Phase {
+        let slots = &mut *self.0.lock();
+        if slots.free <= 0 {
+            let queue = if is_new {
+                &mut slots.new
+            } else {
+                &mut slots.waiting
+            };
+            queue.push_back(Arc::clone(task));
             return Phase::Queued;
         }
         slots.free -= 1;
@@ -118,9 +134,14 @@ impl RunQueue {
     fn leave(&self) -> Option<Arc<Task>> {
         loop {
             let mut slots = self.0.lock();
-            let Some(next) = slots.waiting.pop_front() else {
+            if slots.free < 0 {
                 slots.free += 1;
-                slots.waiting.shrink_to(QUEUES);
+                return None;
+            }
+            let Some(next) = slots.new.pop_front().or_else(|| slots.waiting.pop_front()) else {
+                slots.free += 1;
+                slots.new.shrink_to(RETAINED_TASKS);
+                slots.waiting.shrink_to(RETAINED_TASKS);
                 return None;
             };
             drop(slots);
@@ -143,7 +164,7 @@ impl Wake for Task {
     fn wake_by_ref(self: &Arc<Self>) {
         let mut state = self.state.lock();
         match state.phase {
-            Phase::Asleep => state.phase = state.queue.enter(self),
+            Phase::Asleep => state.phase = state.queue.enter(self, false),
             Phase::Running { .. } => state.phase = Phase::Running { is_woken: true },
             Phase::Queued | Phase::Scheduled { .. } | Phase::Ended => return,
         }
@@ -151,6 +172,25 @@ impl Wake for Task {
         drop(state);
         if is_scheduled {
             self.runtime_waker.wake_by_ref();
+        }
+    }
+}
+
+/// The slot of a task until its first poll, or until it is dropped without one.
+struct Advance(Arc<RunQueue>);
+
+impl Advance {
+    fn take(connection: &Connection) -> Self {
+        let queue = Arc::clone(queue_of(connection));
+        queue.0.lock().free -= 1;
+        Self(queue)
+    }
+}
+
+impl Drop for Advance {
+    fn drop(&mut self) {
+        if let Some(next) = self.0.leave() {
+            next.runtime_waker.wake_by_ref();
         }
     }
 }
@@ -171,7 +211,7 @@ impl Running {
             }),
         });
         let mut state = task.state.lock();
-        state.phase = state.queue.enter(&task);
+        state.phase = state.queue.enter(&task, true);
         drop(state);
         let waker = Waker::from(Arc::clone(&task));
         Self { task, waker }
@@ -246,7 +286,7 @@ mod tests {
     }
 
     fn free_slots(connection: &Connection) -> usize {
-        queue_of(connection).0.lock().free
+        queue_of(connection).0.lock().free.try_into().unwrap()
     }
 
     #[tokio::test]
@@ -276,6 +316,32 @@ mod tests {
         assert_eq!(polls.load(Relaxed), TASKS);
     }
 
+    #[tokio::test]
+    async fn client_starts_no_more_tasks_until_its_last_ones_have_begun() {
+        const READERS: usize = 100;
+        const BURST: usize = 200;
+        let [connection, _] = two_clients();
+        let slots = free_slots(&connection);
+        let not_begun = Arc::new(AtomicUsize::new(0));
+        let mut readers = JoinSet::new();
+        for _ in 0..READERS {
+            let (own, not_begun) = (connection.clone(), not_begun.clone());
+            readers.spawn(scheduled(Some(own.clone()), async move {
+                // As a connection waits for its input.
+                tokio::time::sleep(Duration::from_millis(20)).await;
+                let backlog = not_begun.fetch_add(BURST, Relaxed);
+                for not_begun in std::iter::repeat_n(not_begun, BURST) {
+                    tokio::spawn(scheduled(Some(own.clone()), async move {
+                        not_begun.fetch_sub(1, Relaxed);
+                    }));
+                }
+                backlog
+            }));
+        }
+        let longest = readers.join_all().await.into_iter().max().unwrap();
+        assert!(longest <= 2 * slots * BURST, "{longest}");
+    }
+
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
     async fn no_slot_is_lost_to_an_abort_a_panic_or_a_login() {
         let [connection, _] = two_clients();
@@ -300,7 +366,7 @@ mod tests {
         }
 
         while tasks.join_next().await.is_some() {}
-        assert_eq!(first_queue.0.lock().free, slots);
+        assert_eq!(first_queue.0.lock().free, slots as isize);
         assert_eq!(free_slots(&connection), slots);
     }
 }
