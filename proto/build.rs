@@ -46,6 +46,9 @@ const PRE_ENCODED_RESPONSES: &[(&str, &str)] = &[
     ),
 ];
 
+/// The request that servers receive as its bytes: decoded, it can take sixty times as much memory.
+const UNDECODED_REQUEST: &str = ".etcdserverpb.TxnRequest";
+
 /// Generates gRPC clients and servers. Only servers use [`PRE_ENCODED_RESPONSES`], to send stored bytes as they are.
 struct GrpcGenerator {
     clients: Box<dyn ServiceGenerator>,
@@ -56,6 +59,9 @@ impl ServiceGenerator for GrpcGenerator {
     fn generate(&mut self, mut service: Service, code: &mut String) {
         self.clients.generate(service.clone(), code);
         for method in &mut service.methods {
+            if method.input_proto_type == UNDECODED_REQUEST {
+                method.input_type = "crate::Undecoded".to_owned();
+            }
             let output = &method.output_proto_type;
             if let Some((_, rust_type)) = PRE_ENCODED_RESPONSES
                 .iter()

@@ -14,6 +14,9 @@ pub mod errors;
 pub mod framed;
 pub mod keys;
 pub mod text;
+mod undecoded;
+
+pub use undecoded::Undecoded;
 
 /// The gRPC metadata key with which a client requires a leader. If its value is `true`, a member without a leader refuses
 /// the call instead of letting it wait.

@@ -22,8 +22,8 @@ use prost_reflect::{
 use proto::{
     errors::{NO_COPY, USER_EMPTY},
     etcdserverpb::{
-        AuthenticateRequest, LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest,
-        auth_client::AuthClient, kv_client::KvClient, lease_client::LeaseClient,
+        AuthenticateRequest, LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
+        PutRequest, auth_client::AuthClient, kv_client::KvClient, lease_client::LeaseClient,
     },
 };
 use tokio::time::timeout;
@@ -358,9 +358,35 @@ async fn refused_request_stays_out_of_the_log() {
         );
     }
 
+    let mut revoke = Request::new(LeaseRevokeRequest { id: LEASE });
+    revoke
+        .metadata_mut()
+        .insert("token", token.parse().unwrap());
+    let refusal = LeaseClient::new(channel(server.url()))
+        .lease_revoke(revoke)
+        .await
+        .unwrap_err();
+    assert!(refusal.message().contains("permission denied"), "{refusal}");
+
     // A simple token has the index of the entry before its own.
     let index = |token: &str| token.split_once('.').unwrap().1.parse::<u64>().unwrap();
     assert_eq!(index(&log_in(&server, "ann").await), index(&token) + 1);
+
+    // The server's own log takes only the beginning of a name.
+    let login = AuthenticateRequest {
+        name: "n".repeat(100_000),
+        password: "p".to_owned(),
+    };
+    AuthClient::new(channel(server.url()))
+        .authenticate(login)
+        .await
+        .unwrap_err();
+    let line = eventually("the failed login", async || {
+        let log = server.log();
+        let line = log.lines().find(|line| line.contains("nnnn"));
+        line.map(str::len).ok_or("it is not logged")
+    });
+    assert!(line.await < 1000);
 }
 
 /// A gRPC codec for messages that are encoded already.

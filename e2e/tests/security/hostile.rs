@@ -5,6 +5,8 @@
 mod early;
 pub(crate) mod frames;
 mod pings;
+mod streams;
+mod transactions;
 
 use std::{
     sync::{

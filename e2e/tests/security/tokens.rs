@@ -14,9 +14,10 @@ use proto::{
     authpb::{Permission, permission::Type},
     etcdserverpb::{
         AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
-        AuthUserChangePasswordRequest, AuthUserGrantRoleRequest, AuthenticateRequest, PutRequest,
-        RangeRequest, WatchCreateRequest, WatchRequest, auth_client::AuthClient,
-        kv_client::KvClient, watch_client::WatchClient, watch_request::RequestUnion,
+        AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGrantRoleRequest,
+        AuthenticateRequest, PutRequest, RangeRequest, WatchCancelRequest, WatchCreateRequest,
+        WatchRequest, auth_client::AuthClient, kv_client::KvClient, watch_client::WatchClient,
+        watch_request::RequestUnion,
     },
 };
 use rcgen::{KeyPair, SignatureAlgorithm};
@@ -255,6 +256,87 @@ async fn cairn_and_etcd_accept_each_others_tokens() {
             let etcdctl = Etcdctl::new(&etcdctl, server.url());
             assert_success(etcdctl.run(&["put", "a/2", "v", "--user=ann:ann"]));
         }
+    }
+}
+
+#[tokio::test]
+async fn stalled_streams_of_a_deleted_user_get_no_later_value() {
+    let folder = tempfile::tempdir().unwrap();
+    let server = Server::start(Kind::Cairn, folder.path(), &["--bcrypt-cost=4"]);
+    create_users(&server).await;
+    let root = login(&server, "root", "root").await.unwrap();
+    let ann = login(&server, "ann", "ann").await.unwrap();
+    let mut kv = KvClient::new(channel(server.url()));
+    let mut put = async |key: String, value: Vec<u8>| {
+        let request = PutRequest {
+            key: key.into(),
+            value: value.into(),
+            ..PutRequest::default()
+        };
+        kv.put(with_token(&root, request)).await.unwrap();
+    };
+
+    // Neither stream is read, so the server stops sending after their first responses.
+    let narrow = e2e::client::endpoint(server.url()).initial_stream_window_size(1000);
+    let narrow = narrow.connect_lazy();
+    let (requests, outbound) = tokio::sync::mpsc::unbounded_channel();
+    let send = |request| {
+        let request_union = Some(request);
+        requests.send(WatchRequest { request_union }).unwrap();
+    };
+    send(RequestUnion::CreateRequest(WatchCreateRequest {
+        key: "a/".into(),
+        range_end: "a0".into(),
+        ..WatchCreateRequest::default()
+    }));
+    let outbound = tokio_stream::wrappers::UnboundedReceiverStream::new(outbound);
+    let watch = WatchClient::new(narrow.clone())
+        .watch(with_token(&ann, outbound))
+        .await;
+    let mut events = watch.unwrap().into_inner();
+    assert!(events.message().await.unwrap().unwrap().created);
+    for number in 0..40 {
+        put(
+            format!("a/{number:02}"),
+            vec![0; if number < 5 { 300_000 } else { 50_000 }],
+        )
+        .await;
+    }
+    let newest = RangeRequest {
+        key: "a/".into(),
+        range_end: "a0".into(),
+        revision: -1,
+        ..RangeRequest::default()
+    };
+    let listing = KvClient::new(narrow)
+        .range_stream(with_token(&ann, newest))
+        .await;
+    let mut chunks = listing.unwrap().into_inner();
+    tokio::time::sleep(POLL_INTERVAL).await;
+
+    let name = "ann".to_owned();
+    let mut auth = AuthClient::new(channel(server.url()));
+    auth.user_delete(with_token(&root, AuthUserDeleteRequest { name }))
+        .await
+        .unwrap();
+    put("a/later".to_owned(), Vec::new()).await;
+    send(RequestUnion::CancelRequest(WatchCancelRequest {
+        watch_id: 0,
+    }));
+    tokio::time::sleep(POLL_INTERVAL).await;
+
+    while let Some(response) = events
+        .message()
+        .await
+        .unwrap()
+        .filter(|response| !response.canceled)
+    {
+        let mut changed = response.events.iter().flat_map(|event| &event.kv);
+        assert!(changed.all(|kv| kv.key != "a/later"));
+    }
+    while let Ok(Some(chunk)) = chunks.message().await {
+        let listed = chunk.range_response.unwrap().kvs;
+        assert!(listed.iter().all(|kv| kv.key != "a/later"));
     }
 }
 

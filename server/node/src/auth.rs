@@ -41,6 +41,8 @@ use super::{
 const TOKEN_LETTERS: usize = 16;
 /// Maximum password length for bcrypt, in bytes.
 const MAX_PASSWORD_BYTES: usize = 72;
+/// The log has this much of the name in a failed login, which any caller can choose.
+const MAX_LOGGED_NAME_BYTES: usize = 256;
 /// The valid bcrypt costs.
 const BCRYPT_COSTS: std::ops::RangeInclusive<u32> = 4..=31;
 /// The cost that etcd uses instead of an invalid one.
@@ -391,9 +393,10 @@ impl NodeBackend {
         let published = self.shared().published.load();
         let auth = &published.auth;
         let checked = auth.check_admin_request(user, request);
-        // The keys of a lease would have to be read.
+        let next_key =
+            |lease, from: &[u8]| self.map_store_error(published.view.next_lease_key(lease, from));
         checked
-            .and_then(|()| auth.check(user, request, &|_, _| Ok(None)))
+            .and_then(|()| auth.check(user, request, &next_key))
             .err()
     }
 
@@ -606,7 +609,8 @@ impl NodeBackend {
             }
         });
         if let Err(Error::AuthFailed | Error::NoPasswordUser) = outcome {
-            warn!(user = request.name, "invalid authentication was requested");
+            let user = &request.name[..request.name.floor_char_boundary(MAX_LOGGED_NAME_BYTES)];
+            warn!(user, "invalid authentication was requested");
         }
         outcome
     }

@@ -107,6 +107,7 @@ impl NodeBackend {
         }
 
         let response_bytes = self.estimate_response_bytes(&request);
+        let write_bytes = request_bytes.saturating_add(self.estimate_work_bytes(&request));
         let _budget_hold = shared.budget.hold_request(client, request_bytes);
         let began = shared.now();
         let deadline = shared.instant_of(began + shared.settings.request_timeout());
@@ -118,7 +119,7 @@ impl NodeBackend {
             // The expected size of the response counts too, so requests with large responses wait for each other.
             let reservation = shared
                 .budget
-                .reserve_write(client, request_bytes, response_bytes);
+                .reserve_write(client, write_bytes, response_bytes);
             let handle = handle.insert(ProposalHandle::new(
                 id,
                 reservation.await.map_err(too_many_requests)?,

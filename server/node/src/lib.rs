@@ -67,5 +67,6 @@ mod tasks;
 mod telemetry;
 mod truncate;
 mod watches;
+mod write_cost;
 
 pub use self::run::{parse_command_line, report_invalid_flags, start};

@@ -338,7 +338,7 @@ impl NodeBackend {
         }
     }
 
-    fn max_keys_in_range(&self, key: &[u8], range_end: &[u8]) -> u64 {
+    pub(super) fn max_keys_in_range(&self, key: &[u8], range_end: &[u8]) -> u64 {
         let state = self.shared().published.load();
         state.view.key_count_at_most(key, range_end)
     }

@@ -225,13 +225,6 @@ impl WatchStream {
         if self.watched_ranges.is_empty() {
             return;
         }
-        for response in responses.iter().filter(|response| response.canceled) {
-            // Forget the range of a cancelled watcher, unless a new watcher already uses the same ID.
-            if !self.has_watcher(response.watch_id) {
-                self.watched_ranges.remove(&response.watch_id);
-            }
-        }
-
         let published = self.shared.published.load();
         let auth = &published.auth;
         let auth_state = Some((auth.is_enabled(), auth.revision()));
@@ -350,6 +343,8 @@ impl WatchHandle for WatchStream {
 
     fn cancel(&mut self, watch_id: i64) {
         self.with_hub(|hub| hub.cancel(self.stream_id, watch_id));
+        // Its queued events are still sent, so this is the last chance to check them.
+        self.revoke_denied_watchers(&mut Vec::new());
         self.trace_spans.remove(&watch_id);
         self.watched_ranges.remove(&watch_id);
     }
@@ -375,6 +370,12 @@ impl WatchHandle for WatchStream {
             let reservation = self.reserve_budget().await;
             let mut responses = self.take()?;
             self.revoke_denied_watchers(&mut responses);
+            for response in responses.iter().filter(|response| response.canceled) {
+                // Forget the range of a cancelled watcher, unless a new watcher already uses the same ID.
+                if !self.has_watcher(response.watch_id) {
+                    self.watched_ranges.remove(&response.watch_id);
+                }
+            }
             let reservation = reservation.or_else(|| {
                 let bytes = responses.iter().map(|response| response.events.byte_len());
                 self.shared

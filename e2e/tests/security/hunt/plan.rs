@@ -43,6 +43,8 @@ const WEIGHTS: [(u32, &str); 4] = [
 /// The default limits of a request.
 const MAX_REQUEST_BYTES: usize = 1536 << 10;
 const MAX_TXN_OPS: usize = 128;
+/// The most that a list of equal elements takes of a request.
+const MAX_LIST_BYTES: usize = MAX_REQUEST_BYTES / 3;
 /// The neighbour keeps to these windows of HTTP/2's flow control, because it never reads the server's updates.
 const STREAM_WINDOW: usize = 2_000_000;
 const CONNECTION_WINDOW: usize = 15 << 20;
@@ -51,7 +53,9 @@ const TOO_MANY_CONNECTIONS: usize = 21_000;
 /// The most that the neighbour has open at once.
 const MAX_CALLS: usize = 100_000;
 const MAX_BYTES: usize = 2 << 30;
-const MAX_DEPTH: usize = 4;
+const MAX_DEPTH: usize = 5;
+/// The longest lists that two levels of a transaction can both have.
+const NESTED_OPS: usize = MAX_TXN_OPS / 2;
 
 /// How the neighbour reads its responses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -181,6 +185,10 @@ impl fmt::Display for Plan {
 
 fn draw_message(rng: &mut StdRng, descriptor: &MessageDescriptor, depth: usize) -> DynamicMessage {
     let mut message = DynamicMessage::new(descriptor.clone());
+    // An empty message takes two bytes of a request, and over a hundred of memory.
+    if depth > 0 && rng.random_ratio(1, 16) {
+        return message;
+    }
     let chosen: Vec<FieldDescriptor> = descriptor
         .oneofs()
         .map(|oneof| {
@@ -199,18 +207,45 @@ fn draw_message(rng: &mut StdRng, descriptor: &MessageDescriptor, depth: usize) 
         }
         let value = if field.is_list() {
             // Many operations are valid only if they are alike: puts must not share a key with a delete.
-            let count = one_of(rng, &[0, 1, 2, if depth == 0 { MAX_TXN_OPS } else { 1 }]);
+            let counts = match depth {
+                0 => &[
+                    0,
+                    0,
+                    1,
+                    1,
+                    2,
+                    2,
+                    NESTED_OPS,
+                    MAX_TXN_OPS,
+                    MAX_TXN_OPS,
+                    usize::MAX,
+                ][..],
+                _ => &[0, 1, 1, 2, NESTED_OPS],
+            };
+            let count = one_of(rng, counts);
             let mut draw = || draw_value(rng, &field, &key, depth);
-            Value::List(match count {
-                MAX_TXN_OPS => vec![draw(); count],
-                _ => std::iter::repeat_with(draw).take(count).collect(),
-            })
+            if count < NESTED_OPS {
+                Value::List(std::iter::repeat_with(draw).take(count).collect())
+            } else {
+                let element = draw();
+                let count = count.min(MAX_LIST_BYTES / size_in_list(&element));
+                Value::List(vec![element; count])
+            }
         } else {
             draw_value(rng, &field, &key, depth)
         };
         message.set_field(&field, value);
     }
     message
+}
+
+fn size_in_list(element: &Value) -> usize {
+    let content = match element {
+        Value::Message(message) => message.encoded_len(),
+        Value::String(text) => text.len(),
+        _ => 0,
+    };
+    content + 2
 }
 
 fn draw_key(rng: &mut StdRng) -> Vec<u8> {
@@ -230,6 +265,7 @@ fn draw_value(rng: &mut StdRng, field: &FieldDescriptor, key: &[u8], depth: usiz
             Value::Bytes(vec![b'w'; one_of(rng, &[0, 10_000, 1_200_000])].into())
         }
         (_, Kind::Bytes) => Value::Bytes([][..].into()),
+        (_, Kind::String) if rng.random_ratio(1, 8) => Value::String("n".repeat(1_000_000)),
         // The tenant's name is also its password and its role.
         (_, Kind::String) => Value::String(GREEDY.to_owned()),
         ("revision" | "start_revision", Kind::Int64) => Value::I64(one_of(rng, &[0, 2, 3000])),
@@ -250,7 +286,8 @@ fn draw_value(rng: &mut StdRng, field: &FieldDescriptor, key: &[u8], depth: usiz
     }
 }
 
-/// Whether a request goes through a range of keys while it is applied, or deletes the keys of the large lease.
+/// Whether a request goes through a range of keys or thousands of operations while it is applied, or deletes the keys of
+/// the large lease.
 fn is_long_write(method: &MethodDescriptor, request: &DynamicMessage) -> bool {
     let field = |name: &str| request.get_field_by_name(name).unwrap().into_owned();
     match method.name() {
@@ -258,10 +295,25 @@ fn is_long_write(method: &MethodDescriptor, request: &DynamicMessage) -> bool {
         "LeaseRevoke" => field("ID").as_i64() == Some(LEASE),
         "Txn" => {
             let txn = TxnRequest::decode(&request.encode_to_vec()[..]).unwrap();
-            writes_and_has_ranges(&txn) == (true, true)
+            let (writes, has_ranges) = writes_and_has_ranges(&txn);
+            writes && (has_ranges || count_operations(&txn) >= NESTED_OPS * NESTED_OPS)
         }
         _ => false,
     }
+}
+
+fn count_operations(txn: &TxnRequest) -> usize {
+    let of_op = |op: &RequestOp| match &op.request {
+        Some(Request::RequestTxn(nested)) => 1 + count_operations(nested),
+        _ => 1,
+    };
+    txn.compare.len()
+        + txn
+            .success
+            .iter()
+            .chain(&txn.failure)
+            .map(of_op)
+            .sum::<usize>()
 }
 
 fn writes_and_has_ranges(txn: &TxnRequest) -> (bool, bool) {

@@ -17,8 +17,8 @@ use prost::Message;
 use proto::{
     cairnpb::{Account, UsageRequest, usage_client::UsageClient},
     etcdserverpb::{
-        LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, WatchCancelRequest,
-        WatchCreateRequest, WatchRequest, WatchResponse, kv_client::KvClient,
+        LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
+        WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse, kv_client::KvClient,
         lease_client::LeaseClient, watch_client::WatchClient, watch_request::RequestUnion,
     },
 };
@@ -460,6 +460,31 @@ async fn lease_limit_counts_live_leases_and_spares_renewals() {
 }
 
 #[tokio::test]
+async fn lease_limit_counts_grants_whose_caller_has_given_up() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("limits.yaml");
+    replace(&file, b"clients: [{name: '*', leases: 3}]");
+    let members =
+        ["a", "b"].map(|name| Member::new(Kind::Cairn, name).with_flags(vec![limits_flag(&file)]));
+    let servers = Server::start_cluster(folder.path(), &members);
+    let ids = client::ids(&servers).await;
+    let leader = usize::from(client::leader(servers[0].url()).await == ids[1]);
+
+    // The grants are in the leader's log, and are committed when the follower goes on.
+    let mut lease = LeaseClient::new(client::channel(servers[leader].url()));
+    lease.lease_leases(LeaseLeasesRequest {}).await.unwrap();
+    servers[1 - leader].signal("STOP");
+    for _ in 0..10 {
+        let grant = lease.lease_grant(LeaseGrantRequest { id: 0, ttl: 600 });
+        let _ = tokio::time::timeout(Duration::from_millis(30), grant).await;
+    }
+    servers[1 - leader].signal("CONT");
+    client::put(servers[leader].url(), "k", "v").await;
+    let leases = lease.lease_leases(LeaseLeasesRequest {}).await.unwrap();
+    assert!(leases.get_ref().leases.len() <= 3, "{leases:?}");
+}
+
+#[tokio::test]
 async fn lease_limit_includes_locks_and_elections() {
     let limited = LimitedServer::start("clients: [{name: 127.0.0.0/8, leases: 2}]");
     let call = |path, body: Value| {
@@ -488,6 +513,21 @@ async fn lease_limit_includes_locks_and_elections() {
     assert_eq!(found["message"], "election: no leader");
     let leases = call("/v3/lease/leases", json!({}));
     assert_eq!(leases["leases"].as_array().unwrap().len(), 2);
+}
+
+#[tokio::test]
+async fn campaign_without_a_lease_replaces_no_stored_value() {
+    let limited =
+        LimitedServer::start("prefixes: [{prefix: a/, storedBytes: 5kB}]\nmaxWaitSeconds: 60");
+    // That is the key of a candidate with the lease 0.
+    put_sized(limited.server.url(), "a/0", 3000).await.unwrap();
+    let campaign = json!({"name": "YQ==", "value": "dnZ2".repeat(1000)});
+    let (_, refused) = post(
+        &limited.server,
+        "/v3/election/campaign",
+        &campaign.to_string(),
+    );
+    assert!(refused.to_string().contains("the keys under"), "{refused}");
 }
 
 #[tokio::test]

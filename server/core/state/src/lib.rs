@@ -61,6 +61,7 @@ pub use new_cluster::{NewCluster, RestorePass};
 pub use older_release::ForRelease;
 pub use persisted::{Persisted, applied_of, cluster_version_of, persisted};
 pub use replica::{Leases, Replica};
+pub use request::count_operations;
 pub use revoked::Revoked;
 pub use short::{is_short, is_short_txn};
 pub use v2store::{bootstrap_snapshot, raft_snapshot, v2_store};

@@ -14,6 +14,7 @@ const MAX_DEPTH: usize = 256;
 
 /// Protobuf field numbers on the way to a transaction, in `InternalRaftRequest`, `TxnRequest` and `RequestOp`.
 const REQUEST_TXN_FIELD: u32 = 6;
+const COMPARE_FIELD: u32 = 1;
 const SUCCESS_FIELD: u32 = 2;
 const FAILURE_FIELD: u32 = 3;
 const OP_TXN_FIELD: u32 = 4;
@@ -53,6 +54,23 @@ pub fn add_put_keys<'a>(data: &'a [u8], keys: &mut Vec<&'a [u8]>) {
             _ => {}
         }
     }
+}
+
+/// The comparisons and operations of an encoded transaction and of all nested ones, without decoding it. What is
+/// malformed or nested too deep is not counted, because it is not decoded either.
+pub fn count_operations(txn: &[u8]) -> usize {
+    fn count(txn: &[u8], depth: usize) -> usize {
+        let count_nested = |op| {
+            let fields = length_delimited_fields(op).filter(|(number, _)| *number == OP_TXN_FIELD);
+            fields.map(|(_, txn)| count(txn, depth + 1)).sum::<usize>()
+        };
+        let count_field = |(number, field)| match number {
+            SUCCESS_FIELD | FAILURE_FIELD if depth < MAX_DEPTH => 1 + count_nested(field),
+            _ => usize::from(number == COMPARE_FIELD),
+        };
+        length_delimited_fields(txn).map(count_field).sum()
+    }
+    count(txn, 0)
 }
 
 /// The fields of a protobuf message that hold bytes or messages, as (field number, content), up to the first error.
@@ -198,6 +216,15 @@ mod tests {
             add_put_keys(data, &mut keys);
         }
         assert_eq!(keys, [b"k", b"a", b"b"]);
+    }
+
+    #[test]
+    fn operations_are_counted_without_decoding() {
+        let count = |depth| count_operations(&nested_request(depth).txn.unwrap().encode_to_vec());
+        // Each level has a comparison, three puts and the next level.
+        assert_eq!([0, 1, 40].map(count), [0, 5, 200]);
+        assert_eq!(count(2 * MAX_DEPTH), 5 * MAX_DEPTH + 1);
+        assert_eq!(count_operations(&[0xff; 9]), 0);
     }
 
     #[test]

@@ -310,7 +310,7 @@ pub trait KvBackend: AuthBackend {
 
 /// Leases. The leader manages their deadlines, and other members forward to it.
 pub trait LeaseBackend: AuthBackend {
-    /// Grants a lease; ID 0 lets the server choose.
+    /// Grants a lease, whose ID is not 0.
     fn lease_grant(
         &self,
         caller: &Caller,

@@ -1,6 +1,6 @@
 //! Request validation: etcd's static checks, in etcd's order.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 
 use proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
@@ -8,6 +8,16 @@ use proto::etcdserverpb::{
     request_op::Request,
 };
 use state::Error;
+
+/// The default of `--max-txn-ops`.
+const DEFAULT_MAX_OPS: usize = 128;
+
+/// The most comparisons and operations of a transaction together with all nested ones. etcd limits only each path, so
+/// three levels can have 300,000. This admits all that etcd does with one level of nesting.
+pub(crate) fn max_total_operations(max_ops: usize) -> usize {
+    let max_ops = max_ops.max(DEFAULT_MAX_OPS);
+    max_ops.saturating_mul(max_ops).saturating_mul(2)
+}
 
 /// Validates a range request.
 ///
@@ -92,9 +102,9 @@ fn check_txn_operations(request: &TxnRequest, max_ops: usize) -> Result<(), Erro
 #[derive(Default)]
 struct Writes<'a> {
     puts: HashSet<&'a [u8]>,
-    /// Key and range end. As in etcd, an end of one zero byte is taken literally here: such a range is empty, so
-    /// overlaps with it are not detected.
-    deletes: Vec<(&'a [u8], &'a [u8])>,
+    deleted_keys: HashSet<&'a [u8]>,
+    /// The end of each deleted range, by its start. None overlap, so a put needs one lookup however many there are.
+    deleted_ranges: BTreeMap<&'a [u8], &'a [u8]>,
 }
 
 impl<'a> Writes<'a> {
@@ -103,7 +113,7 @@ impl<'a> Writes<'a> {
         let mut writes = Self::default();
         for op in branch {
             if let Some(Request::RequestDeleteRange(delete)) = &op.request {
-                writes.deletes.push((&delete.key, &delete.range_end));
+                writes.add_delete(&delete.key, &delete.range_end);
             }
         }
         for op in branch {
@@ -131,22 +141,39 @@ impl<'a> Writes<'a> {
                 self.add_put(key)?;
             }
         }
-        self.deletes.extend(on_success.deletes);
-        self.deletes.extend(on_failure.deletes);
+        for branch in [on_success, on_failure] {
+            self.deleted_keys.extend(branch.deleted_keys);
+            for (start, end) in branch.deleted_ranges {
+                self.add_delete(start, end);
+            }
+        }
         Ok(())
+    }
+
+    /// As in etcd, an end of one zero byte is taken literally here: such a range is empty, so overlaps with it are not
+    /// detected.
+    fn add_delete(&mut self, mut start: &'a [u8], mut end: &'a [u8]) {
+        if end.is_empty() {
+            self.deleted_keys.insert(start);
+        } else if start < end {
+            while let Some((&other_start, &other_end)) =
+                self.deleted_ranges.range(..=end).next_back()
+                && other_end >= start
+            {
+                self.deleted_ranges.remove(other_start);
+                (start, end) = (start.min(other_start), end.max(other_end));
+            }
+            self.deleted_ranges.insert(start, end);
+        }
     }
 
     /// Adds a put, or fails with `DuplicateKey` if the branch already puts or deletes its key.
     fn add_put(&mut self, key: &'a [u8]) -> Result<(), Error> {
         let is_duplicate = self.puts.contains(key);
-        let covers_key = |(start, end): &(&[u8], &[u8])| {
-            if end.is_empty() {
-                *start == key
-            } else {
-                *start <= key && key < *end
-            }
-        };
-        if is_duplicate || self.deletes.iter().any(covers_key) {
+        let range_before = self.deleted_ranges.range(..=key).next_back();
+        let is_deleted =
+            self.deleted_keys.contains(key) || range_before.is_some_and(|(_, end)| key < *end);
+        if is_duplicate || is_deleted {
             return Err(Error::DuplicateKey);
         }
         self.puts.insert(key);
@@ -251,6 +278,34 @@ mod tests {
         ];
         for (actual, expected) in cases {
             assert_eq!(actual, expected);
+        }
+    }
+
+    #[test]
+    fn put_conflicts_with_exactly_the_keys_of_overlapping_deletes() {
+        let keys = ["", "a", "b", "c", "d", "e"];
+        let ranges: Vec<_> = keys[1..]
+            .iter()
+            .flat_map(|start| keys.map(|end| (*start, end)))
+            .collect();
+        for number in 0..ranges.len().pow(3) {
+            let deletes =
+                [0, 1, 2].map(|place| ranges[number / ranges.len().pow(place) % ranges.len()]);
+            let mut writes = Writes::default();
+            for (start, end) in deletes {
+                writes.add_delete(start.as_bytes(), end.as_bytes());
+            }
+            for key in keys {
+                let covers = |&(start, end): &(&str, &str)| {
+                    (start..end).contains(&key) || (end.is_empty() && start == key)
+                };
+                let is_refused = writes.add_put(key.as_bytes()).is_err();
+                assert_eq!(
+                    is_refused,
+                    deletes.iter().any(covers),
+                    "{key} in {deletes:?}"
+                );
+            }
         }
     }
 

@@ -23,7 +23,7 @@ use crate::{
     Caller, KvBackend, LeaseBackend,
     backend::{PERMISSION_DENIED, WatchHandle},
     checks,
-    interceptor::ClientInfo,
+    interceptor::{ClientInfo, grant_lease},
     status,
 };
 
@@ -162,18 +162,13 @@ impl<B: KvBackend + LeaseBackend> CallerBackend<B> {
             ttl: LEASE_TTL,
             id: 0, // The server chooses the ID.
         };
-        let grant = async {
-            let granted = self.backend.lease_grant(&self.caller, request).await;
-            Ok(granted.map_err(with_code_unknown)?.id)
-        };
-        match &self.client_info {
-            Some(client_info) => {
-                client_info
-                    .grant_within_lease_limit(&self.backend, grant)
-                    .await
-            }
-            None => grant.await,
-        }
+        let granted = grant_lease(
+            &self.backend,
+            &self.caller,
+            self.client_info.as_deref(),
+            request,
+        );
+        Ok(granted.await?.map_err(with_code_unknown)?.id)
     }
 
     /// Reads a range with the caller's permissions, and decodes its keys.
@@ -237,6 +232,8 @@ impl<B: KvBackend + LeaseBackend> CallerBackend<B> {
         Ok(EventStream {
             backend: self.backend.clone(),
             watch,
+            held: None,
+            client: self.client(),
         })
     }
 
@@ -284,6 +281,9 @@ pub(crate) struct Event {
 pub(crate) struct EventStream<B: KvBackend + LeaseBackend> {
     backend: B,
     watch: B::Watch,
+    /// Counts the events that were returned last, which are a copy.
+    held: Option<budget::Held>,
+    client: budget::Client,
 }
 
 impl<B: KvBackend + LeaseBackend> EventStream<B> {
@@ -293,8 +293,13 @@ impl<B: KvBackend + LeaseBackend> EventStream<B> {
     /// `PermissionDenied` if the caller's user may no longer read the keys, `Compacted` if the events are compacted,
     /// `TooManyRequests` if the memory budget is used up, `Stopped` if the server stops.
     pub async fn next(&mut self) -> Result<Vec<Event>, Error> {
+        self.held = None;
+        let responses = self.watch.next().await.ok_or(Error::Stopped)?;
+        let bytes = responses.iter().map(|response| response.events.byte_len());
+        self.held = self.backend.budget().hold_events(self.client, bytes.sum());
+
         let mut events = Vec::new();
-        for mut response in self.watch.next().await.ok_or(Error::Stopped)? {
+        for mut response in responses {
             status::set_ids_and_term(&self.backend, response.header.get_or_insert_default());
             if response.canceled {
                 let reason = &response.cancel_reason;

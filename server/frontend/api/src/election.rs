@@ -10,8 +10,6 @@ use proto::{
         election_server::Election,
     },
 };
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
 use crate::{
@@ -21,17 +19,13 @@ use crate::{
         CallerBackend, Event, QueueEntry, first_in_queue, get_op, get_request, header_revision,
         put_op, queue_key, queue_prefix, range_kvs, with_code_unknown,
     },
-    stream::RaftLeaderMonitor,
+    stream::{RaftLeaderMonitor, ResponseQueue, Responses},
 };
 
 /// Error texts of etcd's server and its Go package.
 const NO_LEADER_KEY: &str = "\"leader\" field must be provided";
 const NOT_LEADER: &str = "election: not leader";
 const NO_LEADER: &str = "election: no leader";
-/// Responses buffered for a slow client. When the buffer is full, observing pauses.
-const BUFFERED_RESPONSES: usize = 1;
-
-type LeaderSender = mpsc::Sender<Result<LeaderResponse, Status>>;
 
 pub(crate) struct ElectionService<B> {
     pub backend: B,
@@ -128,7 +122,7 @@ impl<B: KvBackend + LeaseBackend> Election for ElectionService<B> {
         }))
     }
 
-    type ObserveStream = ReceiverStream<Result<LeaderResponse, Status>>;
+    type ObserveStream = Responses<LeaderResponse>;
 
     async fn observe(
         &self,
@@ -143,7 +137,8 @@ impl<B: KvBackend + LeaseBackend> Election for ElectionService<B> {
             .budget()
             .hold_blocked_request(caller_backend.client(), prefix.len())
             .map_err(|_| with_code_unknown(state::Error::TooManyRequests))?;
-        let (sender, receiver) = mpsc::channel(BUFFERED_RESPONSES);
+        let (sender, leaders) =
+            ResponseQueue::new(self.backend.budget().clone(), caller_backend.client());
         let send_leaders = observe(caller_backend, prefix, sender.clone());
         spawner.spawn(async move {
             let _memory_hold = memory_hold;
@@ -152,10 +147,9 @@ impl<B: KvBackend + LeaseBackend> Election for ElectionService<B> {
                 status = must_end => status,
                 () = sender.closed() => return,
             };
-            // The send fails only if the client has disconnected.
-            let _ = sender.send(Err(status)).await;
+            sender.send(Err(status)).await;
         });
-        Ok(Response::new(ReceiverStream::new(receiver)))
+        Ok(Response::new(leaders))
     }
 
     async fn resign(
@@ -208,20 +202,17 @@ async fn proclaim<B: KvBackend + LeaseBackend>(
 async fn observe<B: KvBackend + LeaseBackend>(
     caller_backend: CallerBackend<B>,
     prefix: Bytes,
-    leader_sender: LeaderSender,
+    leader_sender: ResponseQueue<LeaderResponse>,
 ) {
     let send_leader = async |header: Option<ResponseHeader>, kv: KeyValue| {
         let leader = LeaderResponse {
             header,
             kv: Some(kv),
         };
-        leader_sender
-            .send(Ok(leader))
-            .await
-            .map_err(|_| ObserveEnded)
+        leader_sender.send(Ok(leader)).await;
     };
 
-    let send_until_ended = async || -> Result<(), ObserveEnded> {
+    let send_until_ended = async || -> Result<(), state::Error> {
         loop {
             let queue_head_response = caller_backend.range(first_in_queue(&prefix)).await?;
             let (header, leader) = match queue_head_response.kvs.into_iter().next() {
@@ -240,9 +231,10 @@ async fn observe<B: KvBackend + LeaseBackend>(
             };
 
             // Send the leader and each update of its value. When its key is deleted, look for the next leader.
-            let key = leader.key.clone();
+            // As a slice, the key would keep the value in memory.
+            let key = Bytes::copy_from_slice(&leader.key);
             let start_revision = header_revision(header.as_ref()) + 1;
-            send_leader(header, leader).await?;
+            send_leader(header, leader).await;
             let mut events = caller_backend
                 .watch(&key, Bytes::new(), start_revision)
                 .await?;
@@ -251,22 +243,13 @@ async fn observe<B: KvBackend + LeaseBackend>(
                     if event.kind == EventType::Delete {
                         break 'leadership;
                     }
-                    send_leader(event.header, event.kv).await?;
+                    send_leader(event.header, event.kv).await;
                 }
             }
         }
     };
     // As in etcd, the stream ends without an error even if the backend has failed.
     let _ = send_until_ended().await;
-}
-
-/// Observing has ended: the client disconnected, or the backend returned an error.
-struct ObserveEnded;
-
-impl From<state::Error> for ObserveEnded {
-    fn from(_: state::Error) -> Self {
-        Self
-    }
 }
 
 /// Waits for the first put under `prefix` at or after `start_revision`.

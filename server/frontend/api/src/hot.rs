@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use budget::Connection;
+use budget::{Connection, MIN_COUNTED_OPERATIONS};
 use bytes::{BufMut, Bytes};
 use http::HeaderMap;
 use http2::{Head, HotCall, HotReply};
@@ -106,6 +106,12 @@ where
     }
     // The on-behalf-of header is binary metadata, which only the router decodes.
     if backend.interceptor().is_some() && find_headers(head, [proto::ON_BEHALF_OF])[0].is_some() {
+        return None;
+    }
+    // The router counts the memory of many operations.
+    if Q::METHOD_INDEX == TxnRequest::METHOD_INDEX
+        && state::count_operations(message) >= MIN_COUNTED_OPERATIONS
+    {
         return None;
     }
     let request = Q::decode(body.slice(PREFIX_BYTES..)).ok()?;

@@ -6,6 +6,7 @@
 //! client lose its locks. For the same reason, no limit delays reading the TTL of a lease with few keys.
 
 mod description;
+mod grant;
 mod refusal;
 mod services;
 
@@ -21,6 +22,7 @@ use tonic::{Code, Request, Status};
 use self::description::Description;
 pub(crate) use self::{
     description::{Describe, DescribeResponse},
+    grant::grant_lease,
     services::Intercepted,
 };
 use crate::{
@@ -122,29 +124,6 @@ impl ClientInfo {
             ),
         }
     }
-
-    /// Runs a lease grant that the server makes on the caller's behalf, such as for a lock, and counts the lease toward
-    /// the caller's limit. The lease stays counted even if the surrounding call fails afterwards.
-    pub async fn grant_within_lease_limit<B: AuthBackend>(
-        &self,
-        backend: &B,
-        grant: impl Future<Output = Result<i64, Status>>,
-    ) -> Result<i64, Status> {
-        let Some(limiter) = backend
-            .interceptor()
-            .and_then(|interceptor| interceptor.limiter.as_ref())
-        else {
-            return grant.await;
-        };
-        let user = backend.user_name(&self.caller).await;
-        let lease_slot = limiter
-            .client_account(self.subject(user.as_deref()))
-            .hold_lease()
-            .map_err(|refused| refusal::to_status(&refused))?;
-        let id = grant.await?;
-        limiter.leases().insert(id, lease_slot);
-        Ok(id)
-    }
 }
 
 /// An intercepted call. Its audit record is written on drop, so that a call whose client disconnects is recorded too:
@@ -163,7 +142,7 @@ pub(crate) struct Call {
     /// Whether the call was admitted and, if authentication is enabled, has a valid user.
     may_have_effect: bool,
     permit: Option<Permit>,
-    /// The call's new lease or watcher, counted toward the limits of each account.
+    /// The call's new watcher, counted toward the limits of each account.
     limit_slots: Vec<LimitSlot>,
     /// The response's revision, or the error's code and message; `None` until the call ends.
     outcome: Option<Result<i64, (Code, String)>>,
@@ -290,7 +269,12 @@ impl Call {
             let puts = operations.iter().filter(|operation| {
                 operation.value.is_some() && counts_toward_prefix(prefix, operation)
             });
-            added_bytes(backend, puts)
+            let old_length = |key: &[u8]| {
+                backend
+                    .value_length(key)
+                    .filter(|_| !description.puts_new_key)
+            };
+            added_bytes(old_length, puts)
         };
         let keys_per_scan = description.scans.iter().map(|scan| {
             backend
@@ -324,14 +308,12 @@ impl Call {
             limiter.reserve_room(&mut permit, backend.room(), &written_under)?;
         }
 
-        // A new watcher counts toward all accounts. A new lease counts only toward the first, which is the client's.
+        // A new watcher counts toward all accounts.
         let is_watch = operations
             .first()
             .is_some_and(|operation| operation.kind == OperationKind::Watch);
         let limit_slots: Result<Vec<LimitSlot>, _> = if is_watch {
             permit.accounts().map(Account::hold_watch).collect()
-        } else if description.is_lease_grant {
-            permit.accounts().take(1).map(Account::hold_lease).collect()
         } else {
             Ok(Vec::new())
         };
@@ -361,12 +343,10 @@ impl Call {
         let reply = reply.map_err(|status| (status.code(), status.message().to_owned()));
         if let Ok(reply) = reply {
             reply.add_to_description(&mut self.description);
-            if let (Some(limiter), Some(id)) = (&self.interceptor.limiter, self.description.lease) {
-                // A grant holds a slot for its new lease. A revoke holds none, and releases the lease's slot.
-                match self.limit_slots.pop() {
-                    Some(slot) => limiter.leases().insert(id, slot),
-                    None => limiter.leases().remove(id),
-                }
+            if let (Some(limiter), Some(id)) = (&self.interceptor.limiter, self.description.lease)
+                && !self.description.is_lease_grant
+            {
+                limiter.leases().remove(id);
             }
         }
         self.outcome = Some(reply.map(DescribeResponse::revision));
@@ -463,7 +443,10 @@ fn written_bytes<B: AuthBackend>(backend: &B, put: &Operation) -> u64 {
 
 /// The maximum number of bytes that puts can add to the store. A key that is in both branches of a transaction counts
 /// once. A value that does not grow adds nothing, so it can be written even when the storage limit is reached.
-fn added_bytes<'a, B: AuthBackend>(backend: &B, puts: impl Iterator<Item = &'a Operation>) -> u64 {
+fn added_bytes<'a>(
+    old_length: impl Fn(&[u8]) -> Option<usize>,
+    puts: impl Iterator<Item = &'a Operation>,
+) -> u64 {
     let key_and_value_length = |put: &'a Operation| {
         (
             &put.key[..],
@@ -475,7 +458,7 @@ fn added_bytes<'a, B: AuthBackend>(backend: &B, puts: impl Iterator<Item = &'a O
     puts.sort_unstable_by(|a, b| b.cmp(a));
     puts.dedup_by_key(|(key, _)| *key);
     puts.into_iter()
-        .map(|(key, value_length)| match backend.value_length(key) {
+        .map(|(key, value_length)| match old_length(key) {
             Some(old_length) => value_length.saturating_sub(old_length),
             None => key.len() + value_length + KEY_OVERHEAD,
         })

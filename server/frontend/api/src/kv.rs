@@ -1,6 +1,8 @@
 //! The KV service.
 
+use prost::Message;
 use proto::{
+    Undecoded,
     etcdserverpb::{
         CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
         PutResponse, RangeRequest, ResponseHeader, TxnRequest, TxnResponse, kv_server::Kv,
@@ -12,12 +14,13 @@ use tonic::{Request, Response, Status};
 
 use crate::{
     KvBackend, Remote,
-    caller::Caller,
+    caller::{Caller, client_of, connection_of},
     checks,
     gate::{self, Requirements},
     interceptor::{Call, ClientInfo, Describe, DescribeResponse},
     methods::{self, METHODS, ServedBy},
     range_stream,
+    request_body::too_many_requests,
     slow::{CallTimer, LoggedRequest},
     status,
 };
@@ -64,8 +67,19 @@ impl<B: KvBackend> Kv for KvService<B> {
         self.serve(request).await
     }
 
-    async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        self.serve(request).await
+    async fn txn(&self, request: Request<Undecoded>) -> Result<Response<TxnResponse>, Status> {
+        let (metadata, extensions, Undecoded(bytes)) = request.into_parts();
+        let count = state::count_operations(&bytes);
+        if count > checks::max_total_operations(self.backend.limits().max_txn_ops) {
+            return Err(status::from_error(Error::TooManyOps));
+        }
+        let client = client_of(connection_of(&extensions));
+        let operations = self.backend.budget().hold_operations(client, count);
+        let _operations = operations.map_err(too_many_requests)?;
+
+        let txn = TxnRequest::decode(bytes).map_err(|error| Status::internal(error.to_string()))?;
+        self.serve(Request::from_parts(metadata, extensions, txn))
+            .await
     }
 
     async fn compact(

@@ -18,6 +18,7 @@ use crate::{
     caller::Caller,
     eviction::{Trouble, resumes_streams},
     gate,
+    interceptor::{ClientInfo, grant_lease},
     methods::index_of,
     status,
     stream::{self, RaftLeaderMonitor},
@@ -34,11 +35,15 @@ impl<B: LeaseBackend> Lease for LeaseService<B> {
         request: Request<LeaseGrantRequest>,
     ) -> Result<Response<LeaseGrantResponse>, Status> {
         let caller = Caller::from_request_if_auth_enabled(&self.backend, &request);
-        let mut response = self
-            .backend
-            .lease_grant(&caller, request.into_inner())
-            .await
-            .map_err(|error| status::naming_primary(&self.backend, error))?;
+        let client_info = ClientInfo::from_request(&self.backend, &request);
+        let mut response = grant_lease(
+            &self.backend,
+            &caller,
+            client_info.as_deref(),
+            request.into_inner(),
+        )
+        .await?
+        .map_err(|error| status::naming_primary(&self.backend, error))?;
         status::fill_header(&self.backend, &mut response.header);
         Ok(Response::new(response))
     }

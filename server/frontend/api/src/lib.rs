@@ -132,11 +132,7 @@ impl RouterConfig {
         if self.gateway {
             let max_message_bytes = backend.limits().max_request_bytes + REQUEST_OVERHEAD;
             let grpc = services.clone().fallback(respond_unknown);
-            let budget = backend.budget().clone();
-            let charge_to_budget = move |extensions: &http::Extensions, body| {
-                request_body::charge_to_budget(&budget, extensions, body)
-            };
-            let gateway = Gateway::new(grpc, max_message_bytes, charge_to_budget)?;
+            let gateway = Gateway::new(grpc, max_message_bytes)?;
             http_routes = http_routes.merge(gateway.router());
         }
         let check_access =

@@ -10,15 +10,13 @@ use proto::{
     keys::next_key,
 };
 use spans::{Span, attribute, text};
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::{
     KvBackend,
     caller::{Caller, Spawner},
     checks, status,
-    stream::RaftLeaderMonitor,
+    stream::{RaftLeaderMonitor, ResponseQueue, Responses},
 };
 
 /// Number of keys in the first chunk. Later chunks grow or shrink toward the maximum request size.
@@ -26,13 +24,10 @@ const FIRST_CHUNK_KEYS: i64 = 10;
 /// A chunk has at most this many times the keys of the one before, because those may be misleadingly small. Slower
 /// growth costs CPU: each chunk is a read of its own, with a count.
 const MAX_GROWTH: i64 = 16;
-/// Chunks buffered for the connection.
-const BUFFERED_CHUNKS: usize = 1;
 /// Approximate bytes that a key takes in a chunk besides its data.
 const KEY_OVERHEAD: usize = 32;
 
-pub(crate) type ChunkStream = ReceiverStream<Result<RangeStreamResponse, Status>>;
-type Sender = mpsc::Sender<Result<RangeStreamResponse, Status>>;
+pub(crate) type ChunkStream = Responses<RangeStreamResponse>;
 
 /// Starts the stream. Validation errors are returned at once, all other errors in the stream.
 pub(crate) async fn open<B: KvBackend>(
@@ -57,13 +52,8 @@ pub(crate) async fn open<B: KvBackend>(
         .await
         .map_err(status::from_error)?;
 
-    let (chunk_sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
-    let send_all = send_chunks(
-        backend.clone(),
-        caller.client(),
-        request,
-        chunk_sender.clone(),
-    );
+    let (chunk_sender, chunks) = ResponseQueue::new(backend.budget().clone(), caller.client());
+    let send_all = send_chunks(backend.clone(), request, chunk_sender.clone());
     let backend = backend.clone();
     let send_and_recheck = async move {
         let _span = span;
@@ -79,11 +69,10 @@ pub(crate) async fn open<B: KvBackend>(
             () = chunk_sender.closed() => Ok(()),
         };
         if let Err(status) = result {
-            // The send fails only if the client has disconnected.
-            let _ = chunk_sender.send(Err(status)).await;
+            chunk_sender.send(Err(status)).await;
         }
     });
-    Ok(Response::new(ReceiverStream::new(receiver)))
+    Ok(Response::new(chunks))
 }
 
 /// Starts the trace span of a range stream, with etcd's name and attributes.
@@ -124,9 +113,8 @@ fn check_request(request: &RangeRequest) -> Result<(), Status> {
 /// Reads the range chunk by chunk, and sends each chunk until the range or the request's limit is exhausted.
 async fn send_chunks<B: KvBackend>(
     backend: B,
-    client: budget::Client,
     mut request: RangeRequest,
-    chunk_sender: Sender,
+    chunk_sender: ResponseQueue<RangeStreamResponse>,
 ) -> Result<(), Status> {
     let total_limit = match request.limit {
         // As in a range, a negative limit is none.
@@ -138,12 +126,9 @@ async fn send_chunks<B: KvBackend>(
     let mut keys_sent = 0;
 
     loop {
-        // Reserve buffer space first, so that nothing is read for a client that does not read.
-        let Ok(send_permit) = chunk_sender.reserve().await else {
-            return Ok(());
-        };
+        chunk_sender.ready().await;
         let read_response = backend
-            .read(client, request.clone())
+            .read(chunk_sender.client, request.clone())
             .await
             .map_err(status::from_error)?;
         let header = *header.get_or_insert_with(|| {
@@ -174,9 +159,10 @@ async fn send_chunks<B: KvBackend>(
             // This read's count covers only the remaining keys, so add those already sent.
             chunk.count = keys_sent + read_response.count;
         }
-        send_permit.send(Ok(RangeStreamResponse {
-            range_response: Some(chunk),
-        }));
+        let range_response = Some(chunk);
+        chunk_sender
+            .send(Ok(RangeStreamResponse { range_response }))
+            .await;
 
         let Some(next_start) = next_start.filter(|_| !is_last) else {
             return Ok(());
@@ -194,7 +180,7 @@ fn pin_revision_and_build_header<B: KvBackend>(
     read_response: &RangeResponse,
 ) -> ResponseHeader {
     let mut header = read_response.header.unwrap_or_default();
-    if request.revision == 0 {
+    if request.revision <= 0 {
         request.revision = header.revision;
     }
     status::set_ids_and_term(backend, &mut header);

@@ -7,37 +7,17 @@ use std::{
     time::Duration,
 };
 
-use axum::body::Body;
-use budget::{ArrivingRequest, Budget, Exhausted};
+use budget::{ArrivingRequest, Exhausted};
 use bytes::Bytes;
-use http::Extensions;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use state::Error;
 use tokio::time::{Sleep, sleep};
-use tokio_stream::StreamExt;
 use tonic::Status;
 
-use crate::{
-    Meter,
-    caller::{client_of, connection_of},
-    draining::DrainingBody,
-    messages::MessageScanner,
-    status,
-};
+use crate::{Meter, draining::DrainingBody, messages::MessageScanner, status};
 
 /// How long a message may take from its first byte to its last.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Charges a body's bytes to the memory budget as they arrive, until the body is dropped.
-pub(crate) fn charge_to_budget(budget: &Budget, extensions: &Extensions, body: Body) -> Body {
-    let mut budget_charge = budget.begin_request(client_of(connection_of(extensions)));
-    let chunks = body.into_data_stream().map(move |chunk| {
-        let chunk = chunk.map_err(axum::Error::into_inner)?;
-        budget_charge.add(chunk.len()).map_err(too_many_requests)?;
-        Ok::<_, axum::BoxError>(chunk)
-    });
-    Body::from_stream(chunks)
-}
 
 pub(crate) fn too_many_requests(_: Exhausted) -> Status {
     status::from_error(Error::TooManyRequests)
@@ -149,7 +129,9 @@ fn timeout_status() -> Status {
 
 #[cfg(test)]
 mod tests {
-    use budget::Client;
+    use axum::body::Body;
+    use budget::{Budget, Client};
+    use tokio_stream::StreamExt;
 
     use super::*;
 

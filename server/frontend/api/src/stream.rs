@@ -1,8 +1,14 @@
-//! Helpers for streams: ending them when the cluster has no leader, and reporting requests that cannot be received.
+//! Helpers for streams: counting their queued responses, ending them when the cluster has no leader, and reporting
+//! requests that cannot be received.
 
 use std::time::Duration;
 
+use budget::{Budget, Client, Held};
+use futures::{StreamExt, stream::BoxStream};
+use prost::Message;
 use state::Error;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, metadata::MetadataMap};
 use tracing::warn;
 
@@ -10,6 +16,49 @@ use crate::{Backend, Meter, gate, status};
 
 /// How often a stream that requires a leader checks for one.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(crate) type Responses<T> = BoxStream<'static, Result<T, Status>>;
+
+/// Passes responses from the task that makes them to the connection. Each counts for its client until then.
+#[derive(Clone)]
+pub(crate) struct ResponseQueue<T> {
+    sender: mpsc::Sender<(Result<T, Status>, Option<Held>)>,
+    budget: Budget,
+    pub client: Client,
+}
+
+impl<T: Message + 'static> ResponseQueue<T> {
+    pub fn new(budget: Budget, client: Client) -> (Self, Responses<T>) {
+        let (sender, receiver) = mpsc::channel(1);
+        let responses = ReceiverStream::new(receiver).map(|(response, _held)| response);
+        (
+            Self {
+                sender,
+                budget,
+                client,
+            },
+            responses.boxed(),
+        )
+    }
+
+    /// Waits until the connection has taken the last response, so that nothing is read for a client that does not read.
+    pub async fn ready(&self) {
+        // An error means that the client has gone, which `closed` reports.
+        let _ = self.sender.reserve().await;
+    }
+
+    /// Queues a response, unless the client has gone.
+    pub async fn send(&self, response: Result<T, Status>) {
+        let bytes = response.as_ref().map_or(0, Message::encoded_len);
+        let held = self.budget.hold_response(self.client, bytes);
+        let _ = self.sender.send((response, held)).await;
+    }
+
+    /// Returns when the client has gone.
+    pub async fn closed(&self) {
+        self.sender.closed().await;
+    }
+}
 
 /// Ends a stream that requires a leader when there has been none for too long.
 pub(crate) struct RaftLeaderMonitor<B> {

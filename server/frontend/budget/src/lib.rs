@@ -45,7 +45,7 @@ pub use self::{
     machine::default_bytes,
     pool::Held,
     reads::ReadTurn,
-    requests::{ArrivingRequest, BlockedRequest},
+    requests::{ArrivingRequest, BlockedRequest, MIN_COUNTED_OPERATIONS},
     run_queues::scheduled,
 };
 
@@ -57,8 +57,8 @@ pub const LARGE_RESPONSE_BYTES: usize = 4 << 20;
 ///
 /// The log, the state machine and the engine each copy them, so they take several times as much memory.
 const MAX_PENDING_WRITE_BYTES: usize = 20 << 20;
-/// A write counts this much more than its bytes.
-const WRITE_OVERHEAD_BYTES: usize = 1 << 10;
+/// A write counts this much more than its bytes, for the time that it takes to apply.
+pub const WRITE_OVERHEAD_BYTES: usize = 1 << 10;
 /// One lasting call, and one other call, may be open for each this many bytes of the budget.
 const BYTES_PER_CALL: usize = 32 << 10;
 /// The number of such calls with the smallest default budget. A smaller budget allows as many.

@@ -2,6 +2,11 @@
 
 use crate::{Budget, Client, Connection, Exhausted, Held, MIN_COUNTED_BYTES};
 
+/// The memory of one comparison or operation of a transaction: decoded, described for limits, and in its response.
+const OPERATION_BYTES: usize = 512;
+/// A transaction with fewer comparisons and operations is not counted for them.
+pub const MIN_COUNTED_OPERATIONS: usize = MIN_COUNTED_BYTES / OPERATION_BYTES;
+
 /// Counts the bytes of a request that have arrived so far.
 #[derive(Debug)]
 pub struct ArrivingRequest(Held);
@@ -21,6 +26,20 @@ impl Budget {
     /// Counts a request that waits to be executed, if it is large.
     pub fn hold_request(&self, client: Client, bytes: usize) -> Option<Held> {
         (bytes >= MIN_COUNTED_BYTES).then(|| self.pools.requests.hold(client, bytes))
+    }
+
+    /// Counts the comparisons and operations of a transaction, before it is decoded.
+    ///
+    /// # Errors
+    /// They are many, and the client's memory for requests is used up.
+    pub fn hold_operations(&self, client: Client, count: usize) -> Result<Option<Held>, Exhausted> {
+        let take = || {
+            self.pools
+                .requests
+                .try_take(client, count * OPERATION_BYTES)
+        };
+        let held = (count >= MIN_COUNTED_OPERATIONS).then(take);
+        held.map(|held| held.ok_or(Exhausted)).transpose()
     }
 
     /// Like [`Budget::hold_request`], for a request that may wait forever for other callers, such as for a lock.

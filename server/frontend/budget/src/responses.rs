@@ -23,6 +23,11 @@ impl Budget {
         (bytes >= MIN_COUNTED_BYTES).then(|| self.pools.responses.hold(client, bytes))
     }
 
+    /// Counts a part of a stream that is made already, so that the client's next reads and events wait for it.
+    pub fn hold_response(&self, client: Client, bytes: usize) -> Option<Held> {
+        Some(self.pool_for_response(bytes)?.hold(client, bytes))
+    }
+
     /// Whether a response waits until others have been read.
     pub fn has_waiting_responses(&self) -> bool {
         self.pools.responses.has_waiters() || self.pools.large_responses.has_waiters()

@@ -22,25 +22,17 @@ pub enum Error {
     #[error("grpc: received message larger than max (more than {0} bytes of JSON)")]
     TooLong(usize),
     /// The memory for requests has no room for it.
-    #[error("{}", .0.message())]
-    Refused(Status),
+    #[error("etcdserver: too many requests")]
+    Refused,
 }
 
 impl Error {
-    /// Converts an error from reading a body. Anything but a refusal means that the body was cut short.
-    pub(crate) fn from_body_error(error: axum::Error) -> Self {
-        match error.into_inner().downcast::<Status>() {
-            Ok(status) => Self::Refused(*status),
-            Err(_) => Self::Syntax("unexpected EOF".to_owned()),
-        }
-    }
-
     /// The status for the client.
     pub(crate) fn status(&self) -> Status {
         match self {
             Self::TooLong(_) => Status::resource_exhausted(self.to_string()),
             Self::Syntax(_) | Self::InvalidMessage(_) => Status::invalid_argument(self.to_string()),
-            Self::Refused(status) => status.clone(),
+            Self::Refused => Status::unknown(self.to_string()),
             Self::Descriptors(_) | Self::NoMethod(_) => Status::internal(self.to_string()),
         }
     }

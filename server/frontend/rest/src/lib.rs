@@ -42,7 +42,7 @@ use axum::{
     extract::{Request, State},
     response::Response,
 };
-use http::{Extensions, Method as HttpMethod, StatusCode};
+use http::{Method as HttpMethod, StatusCode};
 use http_body_util::{BodyExt, Full};
 use prost_reflect::{DescriptorPool, MessageDescriptor};
 use tokio::{sync::oneshot, time::timeout};
@@ -51,9 +51,8 @@ use tower::ServiceExt;
 
 use messages::{Messages, add_grpc_prefix};
 use metadata::Metadata;
-use requests::Requests;
+use requests::{Requests, Values};
 use response::StreamedResponse;
-use values::JsonSplitter;
 
 pub use error::Error;
 pub use metadata::Forwarded;
@@ -70,15 +69,11 @@ pub struct Gateway {
     inner: Arc<Inner>,
 }
 
-type LimitBody = dyn Fn(&Extensions, Body) -> Body + Send + Sync;
-
 struct Inner {
     services: Router,
     methods: HashMap<&'static str, Method>,
     max_json_bytes: usize,
     body_timeout: Duration,
-    /// Wraps the bodies of requests that are not streams, to limit them.
-    limit_body: Box<LimitBody>,
 }
 
 /// The gRPC method of a path.
@@ -99,23 +94,17 @@ enum Kind {
 }
 
 impl Gateway {
-    /// Creates a gateway to services that accept requests of up to `max_message_bytes`. The bodies of requests that are
-    /// not streams go through `limit_body`, which rejects a request by yielding a [`Status`] instead of a chunk.
+    /// Creates a gateway to services that accept requests of up to `max_message_bytes`.
     ///
     /// # Errors
     /// The .proto files lack the method of a path, which is a bug.
-    pub fn new(
-        services: Router,
-        max_message_bytes: usize,
-        limit_body: impl Fn(&Extensions, Body) -> Body + Send + Sync + 'static,
-    ) -> Result<Self, Error> {
+    pub fn new(services: Router, max_message_bytes: usize) -> Result<Self, Error> {
         let pool = DescriptorPool::decode(proto::DESCRIPTORS).map_err(Error::Descriptors)?;
         let inner = Arc::new(Inner {
             services,
             methods: paths::methods(&pool)?,
             max_json_bytes: max_message_bytes.saturating_mul(JSON_SIZE_FACTOR),
             body_timeout: BODY_TIMEOUT,
-            limit_body: Box::new(limit_body),
         });
         Ok(Self { inner })
     }
@@ -153,11 +142,13 @@ impl Gateway {
         };
         metadata.forwarded = Forwarded(parts.extensions);
 
+        let connection = metadata.forwarded.0.get::<Arc<budget::Connection>>();
+        let arriving = connection.map(|connection| connection.begin_request());
+        let values = Values::new(body, self.inner.max_json_bytes, arriving);
         match method.kind {
             Kind::Unary | Kind::ServerStream => {
-                let body = (self.inner.limit_body)(&metadata.forwarded.0, body);
                 let message = match self
-                    .read_message(method, body, discard_trailing_bytes)
+                    .read_message(method, values, discard_trailing_bytes)
                     .await
                 {
                     Ok(message) => message,
@@ -179,11 +170,7 @@ impl Gateway {
             Kind::Bidi => {
                 // Requests are decoded while the call runs. This channel carries a decoding error to the response.
                 let (error_sender, request_error_receiver) = oneshot::channel();
-                let splitter = JsonSplitter::new(self.inner.max_json_bytes);
-                let connection = metadata.forwarded.0.get::<Arc<budget::Connection>>();
-                let arriving = connection.map(|connection| connection.begin_request());
-                let requests =
-                    Requests::new(body, splitter, arriving, method.input.clone(), error_sender);
+                let requests = Requests::new(values, method.input.clone(), error_sender);
                 let request = metadata.request(&method.path, requests);
                 self.call_stream(
                     method,
@@ -200,30 +187,15 @@ impl Gateway {
     async fn read_message(
         &self,
         method: &Method,
-        mut body: Body,
+        mut values: Values,
         discard_trailing_bytes: bool,
     ) -> Result<Vec<u8>, Response> {
-        let mut splitter = JsonSplitter::new(self.inner.max_json_bytes);
         let read_and_decode = async {
-            // Read until the first JSON value is complete, or the body ends.
-            let value = loop {
-                if let Some(value) = splitter.next()? {
-                    break Some(value);
-                }
-                match body.frame().await {
-                    Some(Ok(frame)) => {
-                        if let Ok(data) = frame.into_data() {
-                            splitter.push(data);
-                        }
-                    }
-                    Some(Err(error)) => return Err(Error::from_body_error(error)),
-                    None => break splitter.finish()?,
-                }
-            };
+            let value = std::future::poll_fn(|cx| values.poll_next(cx)).await?;
 
             // Discard the rest of the body, up to the size limit.
             let mut remaining = self.inner.max_json_bytes;
-            while discard_trailing_bytes && let Some(Ok(frame)) = body.frame().await {
+            while discard_trailing_bytes && let Some(Ok(frame)) = values.body.frame().await {
                 let length = frame.data_ref().map_or(0, |data| data.len());
                 remaining = match remaining.checked_sub(length) {
                     Some(remaining) => remaining,
@@ -358,7 +330,7 @@ mod tests {
 
     #[tokio::test]
     async fn slow_body_times_out() {
-        let mut gateway = Gateway::new(Router::new(), MAX_MESSAGE_BYTES, |_, body| body).unwrap();
+        let mut gateway = Gateway::new(Router::new(), MAX_MESSAGE_BYTES).unwrap();
         let inner = Arc::get_mut(&mut gateway.inner).unwrap();
         inner.body_timeout = Duration::from_millis(20);
         // The body begins a JSON object and never continues.
@@ -396,7 +368,7 @@ mod tests {
         let services = Router::new()
             .route("/etcdserverpb.KV/Txn", axum::routing::post(respond))
             .route("/etcdserverpb.Watch/Watch", axum::routing::post(respond));
-        let gateway = Gateway::new(services, MAX_MESSAGE_BYTES, |_, body| body).unwrap();
+        let gateway = Gateway::new(services, MAX_MESSAGE_BYTES).unwrap();
 
         // A unary call discards the message and fails as a whole.
         let request = Request::post("/v3/kv/txn").body(Body::empty()).unwrap();

@@ -1,4 +1,4 @@
-//! The requests of a stream: decodes the JSON values of a body into messages as they arrive.
+//! The requests of a call: decodes the JSON values of a body into messages as they arrive.
 
 use std::{
     pin::Pin,
@@ -11,54 +11,39 @@ use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame};
 use prost_reflect::MessageDescriptor;
 use tokio::sync::oneshot;
-use tonic::Status;
 
 use crate::{Error, decode, messages::add_grpc_prefix, values::JsonSplitter};
 
-/// A gRPC body that is converted from a JSON body.
-pub(crate) struct Requests {
-    body: Body,
+/// The JSON values of a body.
+pub(crate) struct Values {
+    pub body: Body,
     splitter: JsonSplitter,
-    /// Counts the unfinished value in `splitter`.
+    /// Counts the value that is arriving, or was returned last.
     arriving: Option<ArrivingRequest>,
-    request_type: MessageDescriptor,
-    /// Reports the first invalid JSON value to the response. Nothing after that value is read.
-    error_sender: Option<oneshot::Sender<Error>>,
     has_ended: bool,
 }
 
-impl Requests {
-    pub fn new(
-        body: Body,
-        splitter: JsonSplitter,
-        arriving: Option<ArrivingRequest>,
-        request_type: MessageDescriptor,
-        error_sender: oneshot::Sender<Error>,
-    ) -> Self {
+impl Values {
+    pub fn new(body: Body, max_json_bytes: usize, arriving: Option<ArrivingRequest>) -> Self {
         Self {
             body,
-            splitter,
+            splitter: JsonSplitter::new(max_json_bytes),
             arriving,
-            request_type,
-            error_sender: Some(error_sender),
             has_ended: false,
         }
     }
 
     /// Polls for the next complete JSON value; `None` at the end of the body.
-    fn poll_next_value(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Error>> {
-        loop {
+    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Error>> {
+        while !self.has_ended {
             if let Some(value) = self.splitter.next()? {
-                self.arriving.iter_mut().for_each(ArrivingRequest::finish);
                 return Poll::Ready(Ok(Some(value)));
             }
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => {
                     if let Ok(data) = frame.into_data() {
                         if let Some(arriving) = &mut self.arriving {
-                            arriving.add(data.len()).map_err(|_| {
-                                Error::Refused(Status::unknown("etcdserver: too many requests"))
-                            })?;
+                            arriving.add(data.len()).map_err(|_| Error::Refused)?;
                         }
                         self.splitter.push(data);
                     }
@@ -73,6 +58,29 @@ impl Requests {
                 }
             }
         }
+        Poll::Ready(Ok(None))
+    }
+}
+
+/// A gRPC body that is converted from a JSON body.
+pub(crate) struct Requests {
+    values: Values,
+    request_type: MessageDescriptor,
+    /// Reports the first invalid JSON value to the response. Nothing after that value is read.
+    error_sender: Option<oneshot::Sender<Error>>,
+}
+
+impl Requests {
+    pub fn new(
+        values: Values,
+        request_type: MessageDescriptor,
+        error_sender: oneshot::Sender<Error>,
+    ) -> Self {
+        Self {
+            values,
+            request_type,
+            error_sender: Some(error_sender),
+        }
     }
 }
 
@@ -84,19 +92,20 @@ impl HttpBody for Requests {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        if self.has_ended {
-            return Poll::Ready(None);
-        }
-        let message = match ready!(self.poll_next_value(cx)) {
+        let message = match ready!(self.values.poll_next(cx)) {
             Ok(None) => return Poll::Ready(None),
             Ok(Some(value)) => decode::json_to_protobuf(&value, &self.request_type),
             Err(error) => Err(error),
         };
+        self.values
+            .arriving
+            .iter_mut()
+            .for_each(ArrivingRequest::finish);
         match message {
             Ok(message) => Poll::Ready(Some(Ok(Frame::data(add_grpc_prefix(&message))))),
             Err(error) => {
                 // End the request stream normally, and report the error through the response.
-                self.has_ended = true;
+                self.values.has_ended = true;
                 if let Some(error_sender) = self.error_sender.take() {
                     // The send fails only if the call has ended.
                     let _ = error_sender.send(error);

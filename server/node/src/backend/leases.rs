@@ -244,13 +244,9 @@ impl api::LeaseBackend for NodeBackend {
     async fn lease_grant(
         &self,
         caller: &Caller,
-        mut request: LeaseGrantRequest,
+        request: LeaseGrantRequest,
     ) -> Result<LeaseGrantResponse, Error> {
         self.check_quota(state::cost::LEASE).await?;
-        while request.id == 0 {
-            // The client has left the ID to the server. etcd uses a unique request ID without its sign bit.
-            request.id = (self.shared.next_id() & i64::MAX as u64) as i64;
-        }
         let span = child_spans::lease_grant(&request);
         self.require_user(caller).await?;
         let proposal = InternalRaftRequest {

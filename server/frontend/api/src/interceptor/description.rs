@@ -33,6 +33,8 @@ pub(crate) struct Description {
     pub is_login: bool,
     /// Whether the request grants a lease.
     pub is_lease_grant: bool,
+    /// Whether the put's key is named after a lease that the server has yet to grant, so that it replaces no value.
+    pub puts_new_key: bool,
     /// The ID of the lease that the request granted or revoked.
     pub lease: Option<i64>,
     /// For a LeaseTimeToLive request: the lease's ID, and whether the request also lists the lease's keys.
@@ -195,9 +197,13 @@ fn put_operation(request: &PutRequest) -> Operation {
     write_operation(&request.key, value, request.lease)
 }
 
-/// The put with which a caller joins the queue of a lock or an election.
-fn join_queue_operation(name: &[u8], value: &Bytes, lease: i64) -> Operation {
-    write_operation(&queue_key(&queue_prefix(name), lease), Some(value), lease)
+/// A call that joins the queue of a lock or an election with a put.
+fn describe_join(name: &[u8], value: &Bytes, lease: i64) -> Description {
+    let put = write_operation(&queue_key(&queue_prefix(name), lease), Some(value), lease);
+    Description {
+        puts_new_key: lease == 0,
+        ..always_audited().with_operation(put)
+    }
 }
 
 /// Adds a transaction's operations: with a response only those that ran, without one those of both branches.
@@ -280,9 +286,9 @@ describe! {
     LeaseTimeToLiveRequest => |r| Description { inspected_lease: Some((r.id, r.keys)), ..read().concurrency_limited().with_id("lease", r.id) },
     LeaseLeasesRequest => |_| read().concurrency_limited(),
 
-    lock::LockRequest => |r| always_audited().with_operation(join_queue_operation(&r.name, &Bytes::new(), r.lease)),
+    lock::LockRequest => |r| describe_join(&r.name, &Bytes::new(), r.lease),
     lock::UnlockRequest => |r| always_audited().concurrency_limited().with_operation(delete_operation(&r.key, &Bytes::new())),
-    election::CampaignRequest => |r| always_audited().with_operation(join_queue_operation(&r.name, &r.value, r.lease)),
+    election::CampaignRequest => |r| describe_join(&r.name, &r.value, r.lease),
     election::ProclaimRequest => |r| {
         let leader = r.leader.clone().unwrap_or_default();
         always_audited().concurrency_limited().with_operation(write_operation(&leader.key, Some(&r.value), leader.lease))

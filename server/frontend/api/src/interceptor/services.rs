@@ -1,7 +1,7 @@
 //! Wraps the services, so that their handlers need not know about the interceptor or the table of access. Every method
 //! must be listed here, or the crate does not compile.
 
-use futures::{Stream, StreamExt, stream::BoxStream};
+use futures::{Stream, StreamExt};
 use prost::Message;
 use proto::{
     cairnpb::{self, journal_server::Journal, site_server::Site, usage_server::Usage},
@@ -19,13 +19,12 @@ use super::{Call, ClientInfo};
 use crate::{
     FullBackend, auth::AuthService, cluster::ClusterService, election::ElectionService, gate,
     journal::JournalService, kv::KvService, lease::LeaseService, lock::LockService,
-    maintenance::MaintenanceService, methods::index_of, site::SiteService, usage::UsageService,
+    maintenance::MaintenanceService, methods::index_of, site::SiteService, stream::Responses,
+    usage::UsageService,
 };
 
 /// A service whose calls are intercepted.
 pub(crate) struct Intercepted<S>(pub S);
-
-type Responses<R> = BoxStream<'static, Result<R, Status>>;
 
 /// Records the opening of a stream as a finished call, then throttles its responses to the caller's byte limits.
 fn throttle_stream<R: Message + 'static>(
@@ -117,7 +116,7 @@ intercept! { Kv for KvService, "etcdserverpb.KV" {
     range (RangeRequest) -> framed::RangeResponse;
     put (PutRequest) -> PutResponse;
     delete_range (DeleteRangeRequest) -> DeleteRangeResponse;
-    txn (TxnRequest) -> TxnResponse;
+    txn (proto::Undecoded) -> TxnResponse;
 }}
 
 intercept! { Lease for LeaseService, "etcdserverpb.Lease" {

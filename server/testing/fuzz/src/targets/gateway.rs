@@ -48,12 +48,8 @@ pub(super) fn call(input: &[u8]) {
         return;
     };
     super::block_on(async {
-        let gateway = Gateway::new(
-            Router::new().fallback(fake_service),
-            MAX_MESSAGE_BYTES,
-            |_, body| body,
-        )
-        .unwrap();
+        let gateway =
+            Gateway::new(Router::new().fallback(fake_service), MAX_MESSAGE_BYTES).unwrap();
         let request: Request<Body> = request;
         // Even a streaming call ends when its request body ends, so this cannot hang.
         let response = gateway
