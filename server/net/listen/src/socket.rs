@@ -21,8 +21,9 @@ const TCP_KEEPALIVE_PERIOD: Duration = Duration::from_secs(30);
 const TCP_RTO_MIN_US: libc::c_int = 45;
 /// That margin between members: above the 40 ms of a delayed acknowledgement, and a quarter of the default.
 const PEER_RTO_MIN_MICROS: libc::c_int = 50_000;
-/// The listen backlog.
-const BACKLOG: i32 = 1024;
+/// The listen backlog. The kernel lowers it to `net.core.somaxconn`, which Go's servers use too. All clients share this
+/// queue, and one that finds it full connects a second later.
+const BACKLOG: i32 = i32::MAX;
 
 /// An accepted TCP or unix socket, without TLS.
 pub(super) type RawSocket = Either<TcpStream, UnixStream>;
