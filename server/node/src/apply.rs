@@ -225,11 +225,11 @@ impl Applier {
         raft_may_have_more: bool,
     ) -> Result<&'a [Entry], state::Fatal> {
         let shared = Arc::clone(&self.shared);
-        let is_awaited = |id| shared.is_awaited(id);
+        let response_limit = |id| shared.response_limit(id);
         let began = Instant::now();
         let previous_cluster_version = self.machine.published().cluster_version;
         let write_time_before = self.machine.engine().write_time();
-        let outcome = self.machine.apply(entries, shared.now(), &is_awaited)?;
+        let outcome = self.machine.apply(entries, shared.now(), &response_limit)?;
 
         let rest = outcome.rest_of(entries);
         let entries = &entries[..entries.len() - rest.len()];

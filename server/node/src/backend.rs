@@ -115,7 +115,7 @@ impl NodeBackend {
         // Declared outside of the timeout, to find out afterwards whether raft has taken the proposal.
         let mut handle = None;
         let propose_and_wait = timeout_at(deadline.into(), async {
-            let waiter = shared.register_waiter(id).count_failure_on_drop();
+            let waiter = shared.register_waiter(id, client).count_failure_on_drop();
             // The expected size of the response counts too, so requests with large responses wait for each other.
             let reservation = shared
                 .budget

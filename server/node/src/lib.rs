@@ -52,6 +52,7 @@ mod probes;
 mod raft;
 mod reads;
 mod reclaim;
+mod replies;
 mod revocations;
 mod run;
 mod security;

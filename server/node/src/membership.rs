@@ -234,7 +234,7 @@ async fn propose_change(shared: &Shared, change: ConfChange) -> ChangeResult {
     let request_id = change.id.unwrap_or_default();
     let began = shared.now();
     let request_timeout = shared.settings.request_timeout();
-    let waiter = shared.register_waiter(request_id);
+    let waiter = shared.register_waiter(request_id, budget::Client::SERVER);
     let input = RaftInput::ConfChange {
         change,
         deadline: Instant::now() + request_timeout,

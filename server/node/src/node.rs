@@ -65,7 +65,7 @@ struct Core {
 
 impl Core {
     fn assemble(
-        mut self,
+        self,
         config: &Config,
         tls: &MemberTls,
     ) -> anyhow::Result<(Arc<Mutex<Applier>>, ThreadInputs)> {
@@ -78,7 +78,6 @@ impl Core {
 
         let authenticator = auth::Authenticator::from_config(config, self.machine.tokens())?;
         let budget = Budget::new(config.client_memory_bytes);
-        self.machine.limit_responses(budget.max_response_bytes());
         let shared = Arc::new(Shared::new(SharedParts {
             settings: self.settings,
             site: self.site,

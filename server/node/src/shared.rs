@@ -13,7 +13,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use budget::Budget;
+use budget::{Budget, Client};
 use config::Config;
 use consensus::{Role, SoftState};
 use datadir::failure::Failure;
@@ -183,7 +183,7 @@ pub(crate) struct Shared {
     pub stop_reason: watch::Sender<Option<StopReason>>,
     request_ids: Mutex<RequestIds>,
     /// The callers that wait for a reply, by request ID.
-    reply_waiters: Mutex<FxHashMap<u64, ReplySender>>,
+    reply_waiters: Mutex<FxHashMap<u64, (ReplySender, Client)>>,
     /// The tasks that wait until an entry is applied, by its index.
     applied_waiters: Mutex<BTreeMap<u64, Vec<oneshot::Sender<()>>>>,
     started_at: Instant,
@@ -382,9 +382,9 @@ impl Shared {
     }
 
     /// Registers a waiter for the reply of a request.
-    pub fn register_waiter(&self, id: u64) -> ReplyWaiter<'_> {
+    pub fn register_waiter(&self, id: u64, client: Client) -> ReplyWaiter<'_> {
         let (reply_sender, reply) = oneshot::channel();
-        self.reply_waiters.lock().insert(id, reply_sender);
+        self.reply_waiters.lock().insert(id, (reply_sender, client));
         ReplyWaiter {
             shared: self,
             id,
@@ -396,6 +396,12 @@ impl Shared {
     /// Whether a request still has a waiter.
     pub fn is_awaited(&self, id: u64) -> bool {
         self.reply_waiters.lock().contains_key(&id)
+    }
+
+    /// The most bytes of the response to a request; `None` if it has no waiter.
+    pub fn response_limit(&self, id: u64) -> Option<usize> {
+        let client = self.reply_waiters.lock().get(&id)?.1;
+        Some(self.budget.max_write_response_bytes(client))
     }
 
     /// How many requests wait for their reply.
@@ -415,7 +421,10 @@ impl Shared {
             }
         }
 
-        for (waiter, reply) in deliveries {
+        for ((waiter, client), mut reply) in deliveries {
+            if let Ok(reply) = &mut reply {
+                crate::replies::count_until_dropped(&self.budget, client, reply);
+            }
             // A caller that has given up needs no answer.
             let _ = waiter.send(reply);
         }

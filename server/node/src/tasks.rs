@@ -177,7 +177,7 @@ async fn propose_as_leader(
 
     let request_type = state::request_type(&request);
     let began = shared.now();
-    let waiter = shared.register_waiter(id);
+    let waiter = shared.register_waiter(id, budget::Client::SERVER);
     let data = request.encode_to_vec().into();
     let input = RaftInput::LeaseRequest(LeaseRequest { id, term, data });
     shared.to_raft.send(input)?;

@@ -298,13 +298,17 @@ impl Replayer {
             self.last = position(last);
             self.knows_checksum = true;
             // No client waits for a reply. Leases do not expire during a replay, so its clock stays at zero.
-            let is_awaited = |_: u64| false;
+            let response_limit = |_: u64| None;
             let batch: Vec<Entry> = batch.into_iter().map(without_members).collect();
-            let mut outcome = self.machine.apply(&batch, Duration::ZERO, &is_awaited)?;
+            let mut outcome = self
+                .machine
+                .apply(&batch, Duration::ZERO, &response_limit)?;
             // The state machine may apply only the beginning of a large batch.
             while let unapplied @ [_, ..] = outcome.rest_of(&batch) {
                 self.compact_and_flush()?;
-                outcome = self.machine.apply(unapplied, Duration::ZERO, &is_awaited)?;
+                outcome = self
+                    .machine
+                    .apply(unapplied, Duration::ZERO, &response_limit)?;
             }
 
             if let (Some(observer), [entry]) = (&mut self.observer, &batch[..]) {

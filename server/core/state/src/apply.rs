@@ -49,9 +49,8 @@ pub(crate) struct Batch<'a, E: Engine> {
     /// The state to publish after the batch. Its view of the store is set at the commit.
     pub next_state: Published<E::Snapshot>,
     pub now: Duration,
-    /// Whether a client of this member waits for the request with this ID.
-    pub is_awaited: &'a dyn Fn(u64) -> bool,
-    pub max_response_bytes: usize,
+    /// The most bytes of the response to the request with this ID, if a client of this member waits for it.
+    pub response_limit: &'a dyn Fn(u64) -> Option<usize>,
     /// The result of each request, with its request ID.
     pub replies: Vec<(u64, Result<Reply, Error>)>,
     /// The IDs of requests that exceeded the quota while no NOSPACE alarm was raised.
@@ -89,8 +88,11 @@ impl<E: Engine> Batch<'_, E> {
 
         // Only the member on which the client waits reads key-values for the response. Other members, and a replay of
         // the log, only make the changes.
-        let skips_response = may_return_key_values(&request) && !(self.is_awaited)(id);
-        let response_limit = (!skips_response).then_some(self.max_response_bytes);
+        let response_limit = if may_return_key_values(&request) {
+            (self.response_limit)(id)
+        } else {
+            Some(usize::MAX)
+        };
         self.writer.limit_response(response_limit);
         let result = match self.find_rejection(header, &request)? {
             Some(rejection) => Err(rejection),
@@ -112,10 +114,10 @@ impl<E: Engine> Batch<'_, E> {
             }
         } else if result.is_err() || self.writer.is_response_complete() {
             self.replies.push((id, result));
-        } else if skips_response {
+        } else if response_limit.is_none() {
             self.replies.push((id, Ok(Reply::Done)));
         } else {
-            // The changes were made, but the response exceeded `max_response_bytes`.
+            // The changes were made, but the response exceeded its limit.
             self.replies.push((id, Err(Error::AppliedWithoutResponse)));
         }
         Ok(())

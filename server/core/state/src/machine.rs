@@ -186,7 +186,6 @@ pub struct Machine<E: Engine> {
     published: Arc<Published<E::Snapshot>>,
     /// Whether the auth revision row exists, which etcd writes before the first entry.
     has_auth_revision: bool,
-    max_response_bytes: usize,
 }
 
 impl<E: Engine> Machine<E> {
@@ -204,7 +203,6 @@ impl<E: Engine> Machine<E> {
         }
         Ok(Self {
             has_auth_revision: has_auth_revision(published.view.snapshot())?,
-            max_response_bytes: usize::MAX,
             store,
             options,
             lessor: Arc::new(Mutex::new(lessor)),
@@ -261,12 +259,6 @@ impl<E: Engine> Machine<E> {
         })
     }
 
-    /// Limits the bytes of KeyValues in the reply to one request. A request that exceeds the limit is still applied, as
-    /// on the other members, but its caller gets [`Error::AppliedWithoutResponse`].
-    pub fn limit_responses(&mut self, bytes: usize) {
-        self.max_response_bytes = bytes;
-    }
-
     /// The state after the last batch.
     pub fn published(&self) -> Arc<Published<E::Snapshot>> {
         Arc::clone(&self.published)
@@ -298,8 +290,9 @@ impl<E: Engine> Machine<E> {
     /// The batch ends early if it takes much memory, or has very many puts. [`Outcome::rest_of`] then returns the
     /// entries for the next call.
     ///
-    /// `now` affects the deadlines of leases and never the data. `is_awaited` returns whether a caller waits for the
-    /// reply to a request; if not, no key-values are read for its response.
+    /// `now` affects the deadlines of leases and never the data. `response_limit` returns the most bytes of key-values
+    /// in the reply to a request, or `None` if no caller waits for it. A request that exceeds the limit is still applied,
+    /// as on the other members, but its caller gets [`Error::AppliedWithoutResponse`].
     ///
     /// # Errors
     /// A client's mistake is never an error here. Any error is fatal.
@@ -307,7 +300,7 @@ impl<E: Engine> Machine<E> {
         &mut self,
         entries: &[Entry],
         now: Duration,
-        is_awaited: &dyn Fn(u64) -> bool,
+        response_limit: &dyn Fn(u64) -> Option<usize>,
     ) -> Result<Outcome<E::Snapshot>, Fatal> {
         let (entries, put_keys) = limit_puts(entries);
         self.store.prefetch(put_keys)?;
@@ -322,8 +315,7 @@ impl<E: Engine> Machine<E> {
             quota: cost::quota(self.options.quota_bytes),
             next_state: Published::clone(&self.published),
             now,
-            is_awaited,
-            max_response_bytes: self.max_response_bytes,
+            response_limit,
             replies: Vec::with_capacity(entries.len()),
             over_quota_request_ids: Vec::new(),
             conf_changes: Vec::new(),

@@ -209,8 +209,8 @@ pub fn replay<E: Engine>(
     let mut was_any_denied = false;
     while !rest.is_empty() {
         // No client waits, but errors are reported anyway. The time affects only lease deadlines and tokens.
-        let is_awaited = |_: u64| false;
-        let outcome = machine.apply(rest, Duration::ZERO, &is_awaited)?;
+        let response_limit = |_: u64| None;
+        let outcome = machine.apply(rest, Duration::ZERO, &response_limit)?;
         was_any_denied |= outcome.replies.iter().any(|(_, reply)| {
             matches!(reply, Err(Error::PermissionDenied | Error::AuthOldRevision))
         });

@@ -137,7 +137,7 @@ type Replies = BTreeMap<u64, Result<Reply, Error>>;
 
 /// Applies entries as one batch, with a client waiting for every reply.
 fn apply(machine: &mut Machine<MemEngine>, entries: &[Entry]) -> Outcome<mvcc::MemSnapshot> {
-    machine.apply(entries, NOW, &|_| true).unwrap()
+    machine.apply(entries, NOW, &|_| Some(usize::MAX)).unwrap()
 }
 
 /// Applies the entries of `log` that the machine has not applied yet.
@@ -354,7 +354,9 @@ fn inapplicable_entry_is_fatal() {
             index: Some(index),
             data: Some(Bytes::copy_from_slice(data)),
         };
-        machine.apply(&[entry], NOW, &|_| true).unwrap_err()
+        machine
+            .apply(&[entry], NOW, &|_| Some(usize::MAX))
+            .unwrap_err()
     };
 
     let normal_entry = EntryType::EntryNormal;

@@ -23,7 +23,18 @@ impl Budget {
         (bytes >= MIN_COUNTED_BYTES).then(|| self.pools.responses.hold(client, bytes))
     }
 
-    /// Counts a part of a stream that is made already, so that the client's next reads and events wait for it.
+    /// The limit for the response to a write, which cannot wait. What its client has left unread counts against it.
+    pub fn max_write_response_bytes(&self, client: Client) -> usize {
+        let (pool, limit) = (&self.pools.large_responses, self.max_response_bytes());
+        if pool.admits(client) {
+            return limit;
+        }
+        limit
+            .saturating_sub(pool.held_by(client))
+            .max(LARGE_RESPONSE_BYTES)
+    }
+
+    /// Counts a response or a part of a stream that is made already, so that the client's next reads and events wait for it.
     pub fn hold_response(&self, client: Client, bytes: usize) -> Option<Held> {
         Some(self.pool_for_response(bytes)?.hold(client, bytes))
     }

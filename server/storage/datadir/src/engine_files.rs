@@ -240,7 +240,7 @@ mod tests {
             term: Some(1),
             ..Entry::default()
         };
-        machine.apply(&[entry], Duration::ZERO, &|_| false).unwrap();
+        machine.apply(&[entry], Duration::ZERO, &|_| None).unwrap();
         let checkpoint = engine.checkpoint().unwrap();
         assert_eq!(read_checkpoint(&checkpoint).unwrap().applied.index, 1);
         let mut sent = Vec::new();

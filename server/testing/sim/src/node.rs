@@ -714,7 +714,9 @@ impl Node {
         let waiters = &self.waiters;
         let outcome = self
             .machine
-            .apply(&entries, now, &|id| waiters.contains_key(&id))
+            .apply(&entries, now, &|id| {
+                waiters.contains_key(&id).then_some(usize::MAX)
+            })
             .unwrap();
         assert!(outcome.rest_of(&entries).is_empty(), "no batch is large");
         let events = outcome.changes.events(&outcome.published.view).unwrap();

@@ -64,8 +64,9 @@ fn response_limit_never_affects_changes() {
         let apply = |is_awaited: bool, max_bytes: usize| {
             let engine = Arc::new(MemEngine::default());
             let mut machine = open_machine(&engine);
-            machine.limit_responses(max_bytes);
-            let mut outcome = machine.apply(&log.entries, NOW, &|_| is_awaited).unwrap();
+            let mut outcome = machine
+                .apply(&log.entries, NOW, &|_| is_awaited.then_some(max_bytes))
+                .unwrap();
             let (reply_id, reply) = outcome.replies.pop().unwrap();
             assert_eq!(reply_id, id);
             let view = &outcome.published.view;
@@ -100,8 +101,8 @@ fn batch_ends_early_after_copying_long_values() {
     let mut rest = &log.entries[..];
     let mut reply_ids = Vec::new();
     while !rest.is_empty() {
-        let is_awaited = |_: u64| true;
-        let outcome = machine.apply(rest, NOW, &is_awaited).unwrap();
+        let response_limit = |_: u64| Some(usize::MAX);
+        let outcome = machine.apply(rest, NOW, &response_limit).unwrap();
         // A batch ends with the entry at which it reaches 16 MiB, so it stays below 18 values of 1 MiB.
         let with_previous_values = false;
         assert!(outcome.changes.event_bytes(with_previous_values) < 18 * VALUE_BYTES);
@@ -125,10 +126,10 @@ fn batch_ends_early_after_many_puts() {
     }
 
     let mut machine = open_machine(&Arc::new(MemEngine::default()));
-    let is_awaited = |_: u64| false;
-    let first = machine.apply(&log.entries, NOW, &is_awaited).unwrap();
+    let response_limit = |_: u64| None;
+    let first = machine.apply(&log.entries, NOW, &response_limit).unwrap();
     assert_eq!(first.changes.len(), crate::machine::MAX_BATCH_PUTS);
     let rest = first.rest_of(&log.entries);
-    let second = machine.apply(rest, NOW, &is_awaited).unwrap();
+    let second = machine.apply(rest, NOW, &response_limit).unwrap();
     assert!(second.rest_of(rest).is_empty());
 }

@@ -93,7 +93,7 @@ pub(super) fn engine_after(input: &[u8]) -> Arc<MemEngine> {
     let engine = Arc::new(MemEngine::new());
     let mut machine = open(&engine);
     // The closure says that no entry needs a reply.
-    machine.apply(&entries(input), NOW, &|_| false).unwrap();
+    machine.apply(&entries(input), NOW, &|_| None).unwrap();
     compact(&mut machine);
     engine
 }
@@ -110,12 +110,12 @@ pub(super) fn apply(input: &[u8]) {
     let leader_engine = Arc::new(MemEngine::new());
     let mut leader = open(&leader_engine);
     for entry in &entries {
-        let applied = leader.apply(std::slice::from_ref(entry), NOW, &|_| true);
+        let applied = leader.apply(std::slice::from_ref(entry), NOW, &|_| Some(usize::MAX));
         let Ok(outcome) = applied else {
             // As in etcd, some entries are fatal, such as one that sets attributes of an unknown member. They must be
             // fatal on every member.
             let mut other = open(&Arc::new(MemEngine::new()));
-            assert!(other.apply(&entries, NOW, &|_| false).is_err());
+            assert!(other.apply(&entries, NOW, &|_| None).is_err());
             return;
         };
         // No event for watchers is newer than the published revision.
@@ -130,7 +130,7 @@ pub(super) fn apply(input: &[u8]) {
     // The follower applies all entries in one batch, at another time, and without replies.
     let follower_engine = Arc::new(MemEngine::new());
     let mut follower = open(&follower_engine);
-    follower.apply(&entries, NOW * 2, &|_| false).unwrap();
+    follower.apply(&entries, NOW * 2, &|_| None).unwrap();
     let leader_state = leader.published();
     assert_eq!(
         leader_state.view.revision(),

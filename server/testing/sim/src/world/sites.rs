@@ -103,7 +103,7 @@ impl World {
             let entries: Vec<_> = entries
                 .map(|(_, entry)| without_members(entry.clone()))
                 .collect();
-            machine.apply(&entries, Duration::ZERO, &|_| false).unwrap();
+            machine.apply(&entries, Duration::ZERO, &|_| None).unwrap();
             match self.rng.random_range(0..10) {
                 0 => {
                     *copy = Arc::new(copy.crash(self.rng.random_range(0..4)));
