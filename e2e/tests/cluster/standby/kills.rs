@@ -150,7 +150,8 @@ fn rejoin_leaves_the_old_data_or_the_new_copy_after_each_crash() {
             ("standby", "west")
         };
         east.wait_for_all(|status| status["role"] == role);
-        assert_eq!(read(&east, "key"), value);
+        // A superseded member serves before the election that commits the last entry of its log.
+        wait_until("the value", || read(&east, "key") == value);
         assert_eq!(
             folder.path().join("east0/member.superseded").exists(),
             role == "standby"
