@@ -50,6 +50,17 @@ fn wait_for_heartbeat(primary: &Site) {
     });
 }
 
+/// East, a standby with its journal and its archive, and its archiver after the first heartbeat.
+fn start_pair_with_both_feeds(folder: &Path) -> (Site, Site, Process) {
+    let [mut east, mut west] = ["east", "west"].map(|name| Site::new(folder, name, 1));
+    east.start_primary(&[west.remote_flag()]);
+    let archiver = east.start_archiver();
+    west.launch_standby(&[east.remote_flag(), east.archive_flag()]);
+    wait_until_green(&west);
+    wait_for_heartbeat(&east);
+    (east, west, archiver)
+}
+
 /// East, a standby that follows only its archive, and its archiver.
 fn start_archive_pair(folder: &Path, standby_flags: &[String]) -> (Site, Site, Process) {
     let [mut east, mut west] = ["east", "west"].map(|name| Site::new(folder, name, 1));

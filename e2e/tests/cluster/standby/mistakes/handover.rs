@@ -143,12 +143,7 @@ fn delayed_standby_says_that_it_needs_the_two_steps() {
 #[ignore = "it waits for a minute: make full SHARD=standby"]
 fn silent_archiver_is_reported_beside_a_journal_that_works() {
     let folder = tempfile::tempdir().unwrap();
-    let [mut east, mut west] = ["east", "west"].map(|name| Site::new(folder.path(), name, 1));
-    east.start_primary(&[west.remote_flag()]);
-    let archiver = east.start_archiver();
-    west.launch_standby(&[east.remote_flag(), east.archive_flag()]);
-    wait_until_green(&west);
-    wait_for_heartbeat(&east);
+    let (east, west, archiver) = start_pair_with_both_feeds(folder.path());
 
     drop(archiver);
     std::thread::sleep(Duration::from_secs(55));

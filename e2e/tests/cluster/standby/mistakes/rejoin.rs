@@ -5,12 +5,7 @@ use super::*;
 #[test]
 fn standby_keeps_a_copy_that_is_newer_than_the_archive_of_its_lost_primary() {
     let folder = tempfile::tempdir().unwrap();
-    let [mut east, mut west] = ["east", "west"].map(|name| Site::new(folder.path(), name, 1));
-    east.start_primary(&[west.remote_flag()]);
-    let archiver = east.start_archiver();
-    west.launch_standby(&[east.remote_flag(), east.archive_flag()]);
-    wait_until_green(&west);
-    wait_for_heartbeat(&east);
+    let (east, west, archiver) = start_pair_with_both_feeds(folder.path());
     drop(archiver);
     east.run_ok("put key precious");
     west.wait_until_following(&east, "journal");
