@@ -1,6 +1,6 @@
 //! Streams of the JSON gateway, over chunked HTTP and over websockets.
 
-use e2e::{Kind, Server};
+use e2e::{Kind, Server, process::Memory};
 use futures::{SinkExt, StreamExt};
 use serde_json::Value;
 use tokio_tungstenite::tungstenite::{Message, client::IntoClientRequest};
@@ -241,6 +241,31 @@ fn websocket_watch_matches_etcd() {
             });
         }
     });
+}
+
+#[tokio::test]
+async fn idle_websockets_take_little_memory() {
+    const SOCKETS: usize = 400;
+    const MAX_BYTES_EACH: usize = 64 << 10;
+    let folder = tempfile::tempdir().unwrap();
+    let server = Server::start(Kind::Cairn, folder.path(), &[]);
+    let watch = async || {
+        let mut socket = open_socket(port(&server), "/v3/watch").await;
+        let create = Message::text(r#"{"create_request":{"key":"Zm9v"}}"#);
+        socket.send(create).await.unwrap();
+        assert!(next_text(&mut socket).await.unwrap().contains("created"));
+        socket
+    };
+
+    // The first one loads the code.
+    let mut sockets = vec![watch().await];
+    let memory = Memory::of(server.pid());
+    let before = memory.now();
+    for _ in 0..SOCKETS {
+        sockets.push(watch().await);
+    }
+    let each = memory.now().saturating_sub(before) / SOCKETS;
+    assert!(each < MAX_BYTES_EACH, "{each} bytes for each websocket");
 }
 
 #[test]

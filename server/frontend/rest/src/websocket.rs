@@ -30,6 +30,8 @@ const BEARER: &str = "Bearer";
 const TOKEN_COOKIE: &str = "token";
 /// Client messages buffered for the call. When the buffer is full, the client gets backpressure.
 const BUFFERED_MESSAGES: usize = 1;
+/// What a socket reads at once. Even an idle one holds this much, and the library's default is 128 KiB.
+const READ_BUFFER_BYTES: usize = 4 << 10;
 
 /// Whether a request asks for a websocket.
 pub(crate) fn is_requested(request: &Request) -> bool {
@@ -62,6 +64,7 @@ pub(crate) async fn serve(gateway: Gateway, request: Request) -> Response {
     let connection = call.extensions().get::<Arc<Connection>>().cloned();
     upgrade
         .protocols([BEARER])
+        .read_buffer_size(READ_BUFFER_BYTES)
         .max_message_size(max_bytes)
         .max_frame_size(max_bytes)
         .on_upgrade(move |socket| budget::scheduled(connection, proxy(gateway, call, socket)))
