@@ -482,8 +482,12 @@ async fn check_demotion(shared: &Shared, successor: &str) -> anyhow::Result<Opti
     {
         return Ok(None);
     }
+    // A member that has just started, or lacks the site's name, has not heard of its neighbours' settings.
+    let voters = neighbours::ask_voters(shared).await;
+    let voters = voters.iter().filter(|voter| voter.member != own.member);
+    let primary = Vec::from_iter(voters.chain([&own]));
     let obstacles =
-        Handover::TwoSteps.find_obstacles(&[&own], successor, &others, answers.errors.len());
+        Handover::TwoSteps.find_obstacles(&primary, successor, &others, answers.errors.len());
     ensure!(
         obstacles.is_empty(),
         "{}. The primary is unchanged",

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use datadir::role::Record;
 use process::format_error;
-use proto::cairnpb::{FirstMember, Fork};
+use proto::cairnpb::{FirstMember, Fork, SiteStatus};
 use succession::{
     fork::{find_successor, find_successor_beside, first_revision, has_copy_of, has_source_of},
     handover::find_missing_setting,
@@ -28,12 +28,17 @@ pub(crate) async fn watch(shared: Arc<Shared>) {
 
 /// A voter that was added without the settings of the site cannot report that itself, and no list of endpoints may have it.
 async fn check_settings(shared: &Shared) {
-    if let Some(transport) = shared
-        .transport()
-        .filter(|_| shared.site.check_primary().is_ok())
-    {
-        let voters = standby::ask_voters(transport.client(), &own_members(shared)).await;
+    if shared.site.check_primary().is_ok() {
+        let voters = ask_voters(shared).await;
         *shared.site.missing_setting.lock() = find_missing_setting(&Vec::from_iter(&voters));
+    }
+}
+
+/// The statuses of the voters that answer, whichever site they name.
+pub(super) async fn ask_voters(shared: &Shared) -> Vec<SiteStatus> {
+    match shared.transport() {
+        Some(transport) => standby::ask_voters(transport.client(), &own_members(shared)).await,
+        None => Vec::new(),
     }
 }
 
