@@ -461,10 +461,10 @@ async fn alarm_of_an_earlier_release_is_disarmed() {
 #[tokio::test]
 async fn member_exits_without_its_data() {
     let damages = [
-        "rm -r data",
+        "rm -rf data",
         "rm data/member/wal/*.wal",
-        "rm -r data/member/engine",
-        "cd data/member/wal && cp *.wal copy && mv copy *.wal",
+        "rm -rf data/member/engine",
+        "cd data/member/wal && for file in *.wal; do cp $file copy && mv copy $file; done",
     ];
     for damage in damages {
         let folder = tempfile::tempdir().unwrap();
@@ -473,14 +473,10 @@ async fn member_exits_without_its_data() {
         let ballast = folder.path().join("data/member/ballast");
         eventually("a check", async || ballast.metadata()).await;
         let mut shell = std::process::Command::new("sh");
-        assert!(
-            shell
-                .current_dir(folder.path())
-                .args(["-c", damage])
-                .status()
-                .unwrap()
-                .success()
-        );
+        shell.current_dir(folder.path()).args(["-c", damage]);
+        // `rm` fails if the member creates a file in the folder meanwhile.
+        let run = async || shell.status().unwrap().success().then_some(()).ok_or(());
+        eventually(damage, run).await;
         let status = eventually(damage, async || server.exit_status().ok_or(())).await;
         assert_eq!(status.code(), Some(1), "{}", server.log());
     }
