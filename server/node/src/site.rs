@@ -15,6 +15,7 @@ use std::{
 
 use anyhow::{Context, anyhow, bail, ensure};
 use axum::{Json, Router, extract::State, http::StatusCode, routing::get};
+use client::Member;
 use config::Config;
 use datadir::role::Record;
 use metrics::Text;
@@ -26,7 +27,7 @@ use proto::{
     },
     etcdserverpb::{AlarmRequest, AlarmType, InternalRaftRequest, alarm_request::AlarmAction},
 };
-use standby::{Rejoin, Remote, Role, Standby, find_full_quota, find_migration_fence};
+use standby::{Rejoin, Remote, Role, Standby, describe, find_full_quota, find_migration_fence};
 use state::Error;
 use succession::{
     Fence, Token,
@@ -94,11 +95,7 @@ impl Site {
             standby: OnceLock::new(),
             is_fenced: AtomicBool::new(false),
             is_unchecked: AtomicBool::new(!config.site.name.is_empty()),
-            successor: role
-                .successor()
-                .cloned()
-                .map(OnceLock::from)
-                .unwrap_or_default(),
+            successor: (role.successor().cloned()).map_or_else(OnceLock::new, OnceLock::from),
             has_started_superseded: role.successor().is_some(),
             cancellation: tokio::sync::RwLock::default(),
             is_restarting: Mutex::new(false),
@@ -109,8 +106,12 @@ impl Site {
         })
     }
 
+    fn name(&self) -> &str {
+        &self.config.site.name
+    }
+
     pub fn has_name(&self) -> bool {
-        !self.config.site.name.is_empty()
+        !self.name().is_empty()
     }
 
     pub fn is_superseded(&self) -> bool {
@@ -216,16 +217,10 @@ pub(crate) async fn status(shared: &Shared) -> anyhow::Result<SiteStatus> {
     let site = &shared.site;
     // Read before the state: a cancellation that has ended by then shows in the role.
     let is_cancelling = site.cancellation.try_read().is_err();
+    let state = shared.published.load_full();
     let mut status = match site.standby.get() {
         Some(standby) => standby.status().await?,
-        None => {
-            standby::describe(
-                &site.config,
-                cluster_id(shared),
-                shared.published.load_full(),
-            )
-            .await?
-        }
+        None => describe(&site.config, cluster_id(shared), state).await?,
     };
     status.has_leader = shared.leader() != 0;
     status.is_cancelling = is_cancelling;
@@ -307,9 +302,7 @@ pub(crate) async fn change(shared: Arc<Shared>, change: Change) -> anyhow::Resul
         }
         (Change::Rejoin(request), None) => rejoin(&shared, request.keep_data).await?,
         (Change::Fence(successor), None) => {
-            changed
-                .warnings
-                .extend(check_demotion(&shared, &successor).await?);
+            changed.warnings = Vec::from_iter(check_demotion(&shared, &successor).await?);
             fence(&shared, &successor).await?;
         }
         (Change::TakeOver(successor), None) => fence(&shared, &successor).await?,
@@ -334,33 +327,22 @@ pub(crate) async fn change(shared: Arc<Shared>, change: Change) -> anyhow::Resul
 
 /// Restarts a superseded member as a standby with a new copy.
 async fn rejoin(shared: &Shared, keep_data: bool) -> anyhow::Result<()> {
-    let Site {
-        config,
-        remote,
-        successor,
-        ..
-    } = &shared.site;
-    let successor = successor
-        .get()
+    let site = &shared.site;
+    let successor = (site.successor.get())
         .context("this is a primary that no site has replaced, so it keeps its data")?;
     ensure!(
-        shared.site.has_name(),
+        site.has_name(),
         "a standby needs --cairn-site and --cairn-remote: restart this member with them"
     );
-    let own = status(shared).await?;
-    let Err(error) = remote
-        .check_rejoin(&successor.cluster_id, SiteRole::Superseded)
-        .await
-    else {
+    let (own, remote) = (status(shared).await?, &site.remote);
+    let Err(error) = remote.check_rejoin(&successor.cluster_id, own.role()).await else {
         let rejoin = Rejoin {
-            config,
+            config: &site.config,
             own,
             log: None,
             keep_data,
         };
-        return rejoin
-            .run(remote, |record| restart_as(shared, record))
-            .await;
+        return rejoin.run(remote, |next| restart_as(shared, next)).await;
     };
 
     // Without a primary, the promotion of a neighbour's copy gives it the data.
@@ -386,11 +368,8 @@ async fn prepare_return(
         shared.site.has_name(),
         "this member has no --cairn-site: start it with the name of its site"
     );
-    shared
-        .site
-        .remote
-        .check_return(own, successor, without_claim)
-        .await?;
+    let remote = &shared.site.remote;
+    remote.check_return(own, successor, without_claim).await?;
     if let Some(member) = neighbours::find_copy(shared, successor).await {
         bail!(describe_newer_copy(&member));
     }
@@ -398,17 +377,12 @@ async fn prepare_return(
     // Only the engine is kept. The last entries of the log may need an election to count as committed.
     wait_for_replay(shared).await;
     let (_, last_index) = shared.log.last_synced().unwrap_or_default();
-    let _ = timeout(
-        shared.settings.request_timeout(),
-        shared.wait_applied(last_index),
-    )
-    .await;
+    let applied = shared.wait_applied(last_index);
+    let _ = timeout(shared.settings.request_timeout(), applied).await;
     host::flush(shared).await;
     let seen_revision = shared.site.other_revision.load(Ordering::Relaxed);
-    restart_as(
-        shared,
-        &Record::returning(successor, own_members(shared), seen_revision),
-    )
+    let record = Record::returning(successor, own_members(shared), seen_revision);
+    restart_as(shared, &record)
 }
 
 /// Waits until the entries that are known to be committed are applied. That needs no quorum.
@@ -418,17 +392,22 @@ pub(crate) async fn wait_for_replay(shared: &Shared) {
         .await;
 }
 
-/// The promotion that a repeated request has asked for.
-fn find_promotion(mut own: SiteStatus, way: Option<Way>) -> anyhow::Result<Fork> {
-    if let Some(Fork {
-        site, cluster_id, ..
-    }) = &own.successor
-    {
+/// Fails with the advice for a superseded member of the site `own_site`.
+fn check_not_replaced(own_site: &str, successor: Option<&Fork>) -> anyhow::Result<()> {
+    if let Some(fork @ Fork { site, .. }) = successor {
+        ensure!(site != own_site, describe_own_successor(fork));
         bail!(
             "site {site} has replaced this cluster. 'cairn standby rejoin' makes it a standby. If {site} is gone, run \
-             'cairn standby promote --abandon {cluster_id}'"
+             'cairn standby promote --abandon {}'",
+            fork.cluster_id
         );
     }
+    Ok(())
+}
+
+/// The promotion that a repeated request has asked for.
+fn find_promotion(mut own: SiteStatus, way: Option<Way>) -> anyhow::Result<Fork> {
+    check_not_replaced(&own.site, own.successor.as_ref())?;
     let source = match way {
         Some(Way::Token(token)) => token.parse::<Token>().ok().map(|token| token.cluster_id),
         Some(Way::Abandon(cluster_id)) => Some(cluster_id),
@@ -504,14 +483,9 @@ async fn fence(shared: &Arc<Shared>, successor: &str) -> anyhow::Result<()> {
         successor != shared.site.config.site.name,
         "{successor} is the name of the primary's own site, and a standby needs another one"
     );
-    if let Some(fork) = shared.site.successor.get() {
-        ensure!(
-            fork.site == successor,
-            OtherSuccessor(format!(
-                "another site, {}, has replaced this cluster",
-                fork.site
-            ))
-        );
+    if let Some(Fork { site, .. }) = shared.site.successor.get() {
+        let problem = format!("another site, {site}, has replaced this cluster");
+        ensure!(site == successor, OtherSuccessor(problem));
     }
     if let Some(problem) = find_migration_fence(&shared.published.load()) {
         bail!(OtherSuccessor(problem));
@@ -528,18 +502,7 @@ async fn fence(shared: &Arc<Shared>, successor: &str) -> anyhow::Result<()> {
 
 async fn unfence(shared: &Arc<Shared>, force: bool) -> anyhow::Result<()> {
     neighbours::look_for_successor(shared).await?;
-    if let Some(fork) = shared.site.successor.get() {
-        ensure!(
-            fork.site != shared.site.config.site.name,
-            describe_own_successor(fork)
-        );
-        bail!(
-            "site {} has replaced this cluster. 'cairn standby rejoin' makes it a standby. If that site is gone, run \
-             'cairn standby promote --abandon {}'",
-            fork.site,
-            fork.cluster_id
-        );
-    }
+    check_not_replaced(shared.site.name(), shared.site.successor.get())?;
     let _cancelling = shared.site.cancellation.write().await;
     api::Backend::wait_linearizable(&NodeBackend::new(Arc::clone(shared))).await?;
     let Some(fence) = shared.published.load().alarms.fence() else {
@@ -568,10 +531,7 @@ async fn check_successor_is_standby(shared: &Shared, fence: Fence) -> anyhow::Re
         };
         Some(format!("{} {obstacle}", member.endpoint))
     });
-    let unasked = answers
-        .statuses
-        .is_empty()
-        .then(|| "this member has no --cairn-remote".to_owned());
+    let unasked = (answers.statuses.is_empty()).then(|| "this member has no --cairn-remote".into());
     match obstacle.or(answers.errors.first().cloned()).or(unasked) {
         Some(reason) => Err(anyhow!(
             "the successor may be the primary by now: {reason}. If you know that it was not promoted, and will not be with this token, add --force. \
@@ -597,20 +557,15 @@ async fn propose_alarm(
         ..InternalRaftRequest::default()
     };
     let backend = NodeBackend::new(Arc::clone(shared));
-    backend
-        .propose_as_caller(&api::Caller::server(), request)
-        .await
-        .map(drop)
+    let caller = api::Caller::server();
+    backend.propose_as_caller(&caller, request).await.map(drop)
 }
 
 /// The voters of this cluster. They form the new cluster when this site is promoted again.
 fn own_members(shared: &Shared) -> Vec<FirstMember> {
     let published = shared.published.load();
-    let voters = published
-        .members
-        .iter()
-        .filter(|member| !member.is_learner && !member.name.is_empty());
-    let mut members: Vec<_> = voters
+    let mut members: Vec<_> = (published.members.iter())
+        .filter(|member| !member.is_learner && !member.name.is_empty())
         .map(|member| FirstMember {
             name: member.name.clone(),
             peer_urls: member.peer_urls.clone(),
@@ -627,12 +582,9 @@ async fn give_way(shared: &Arc<Shared>, fork: Fork, may_clear: bool) -> anyhow::
     if fork.site == site.config.site.name {
         return supersede(shared, fork);
     }
-    let (own, digest) = standby::describe_with_digest(
-        &site.config,
-        cluster_id(shared),
-        shared.published.load_full(),
-    )
-    .await?;
+    let state = shared.published.load_full();
+    let own = describe(&site.config, cluster_id(shared), Arc::clone(&state)).await?;
+    let digest = standby::digest(state).await?;
     let can_follow = site.has_name();
     let members = own_members(shared);
     match relate(&own, digest, &fork) {
@@ -710,53 +662,32 @@ pub(crate) async fn look_for_successor(shared: &Arc<Shared>) -> anyhow::Result<(
     if !has_state(shared) {
         return Ok(());
     }
-    let answers = shared.site.remote.ask().await;
+    let (site, own_id) = (&shared.site, cluster_id(shared));
+    let answers = site.remote.ask().await;
     let others = || answers.statuses.iter().map(|(_, status)| status);
-    for other in others() {
-        shared
-            .site
-            .other_revision
-            .fetch_max(other.revision, Ordering::Relaxed);
-    }
+    let highest = others().map(|other| other.revision).max().unwrap_or(0);
+    site.other_revision.fetch_max(highest, Ordering::Relaxed);
     let rival = others().find(|other| {
-        other.role() == SiteRole::Primary
-            && other.has_leader
-            && other.site != shared.site.config.site.name
+        other.role() == SiteRole::Primary && other.has_leader && other.site != site.name()
     });
-    let is_own_cluster = |other: &SiteStatus| {
-        other.role() != SiteRole::Standby
-            && (&other.site, &other.cluster_id)
-                == (&shared.site.config.site.name, &cluster_id(shared))
-    };
-    let mistake = (answers
-        .statuses
-        .iter()
-        .find(|(_, other)| is_own_cluster(other)))
-    .map(|(member, _)| {
-        format!(
-            "its --cairn-remote has {}, which is a member of its own site",
-            member.endpoint
-        )
+    let neighbour = answers.statuses.iter().find(|(_, other)| {
+        other.role() != SiteRole::Standby && other.site == site.name() && other.cluster_id == own_id
     });
-    *shared.site.other.lock() = OtherSite {
-        error: (!answers.errors.is_empty()
-            && (answers.statuses.is_empty() || answers.is_login_refused))
-            .then(|| answers.errors.join("; "))
-            .or(mistake),
+    let mistake = neighbour.map(|(Member { endpoint, .. }, _)| {
+        format!("its --cairn-remote has {endpoint}, which is a member of its own site")
+    });
+    let is_blind = answers.statuses.is_empty() || answers.is_login_refused;
+    let error = (is_blind && !answers.errors.is_empty()).then(|| answers.errors.join("; "));
+    *site.other.lock() = OtherSite {
+        error: error.or(mistake),
         rival: rival.map(|rival| rival.cluster_id.clone()),
     };
 
     let mut forks: Vec<Fork> = others().flat_map(|other| other.forks.clone()).collect();
     if answers.is_login_refused {
-        forks.extend(
-            shared
-                .site
-                .remote
-                .ask_for_successors(&cluster_id(shared))
-                .await,
-        );
+        forks.extend(site.remote.ask_for_successors(&own_id).await);
     }
-    let known = shared.site.successor.get();
+    let known = site.successor.get();
     if forks.is_empty() && known.is_none() && rival.is_none() {
         return Ok(());
     }
@@ -792,22 +723,16 @@ pub(crate) async fn watch(shared: Arc<Shared>) {
 /// Stops the members that do not know the successor yet. After a failure, [`watch`] tries again.
 async fn raise_fence(shared: &Arc<Shared>, successor: &Fork) {
     if !shared.site.is_fenced.load(Ordering::Acquire) && shared.leader() != 0 {
-        let _ = propose_alarm(
-            shared,
-            AlarmAction::Activate,
-            Fence::for_site(&successor.site),
-        )
-        .await;
+        let fence = Fence::for_site(&successor.site);
+        let _ = propose_alarm(shared, AlarmAction::Activate, fence).await;
     }
 }
 
 /// Tells the members that have missed this cluster's promotion about it, until all have started. One that has started
 /// is left out: after the loss of its disk it would come back without its votes.
 pub(crate) async fn announce_promotion(shared: Arc<Shared>) {
-    let fork = state::site::forks(&shared.published.load().view)
-        .ok()
-        .and_then(|mut forks| forks.pop());
-    let (Some(fork), Some(transport)) = (fork, shared.transport()) else {
+    let forks = state::site::forks(&shared.published.load().view).unwrap_or_default();
+    let (Some(fork), Some(transport)) = (forks.last(), shared.transport()) else {
         return;
     };
     while fork.cluster_id == cluster_id(&shared) {
@@ -821,10 +746,8 @@ pub(crate) async fn announce_promotion(shared: Arc<Shared>) {
         if absent.is_empty() {
             return;
         }
-        let announcements = absent
-            .into_iter()
-            .map(|member| standby::announce(transport.client(), member, &fork));
-        futures::future::join_all(announcements).await;
+        let announce = |member| standby::announce(transport.client(), member, fork);
+        futures::future::join_all(absent.into_iter().map(announce)).await;
         sleep(WATCH_INTERVAL).await;
     }
 }

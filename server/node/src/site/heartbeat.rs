@@ -64,9 +64,6 @@ pub(crate) async fn check_restore(shared: &Arc<Shared>) {
         matches!(&state.histories[..], [.., _, last] if last.index == 0 && last.revision == state.view.revision())
     };
     let find_winner = async {
-        if !is_unused {
-            return None;
-        }
         // This heartbeat decides nothing: it may be older than the backup, and lack its history.
         let first = ask(shared)
             .await
@@ -80,7 +77,7 @@ pub(crate) async fn check_restore(shared: &Arc<Shared>) {
             }
         }
     };
-    if let Ok(Some(other)) = timeout(SILENCE, find_winner).await {
+    if is_unused && let Ok(Some(other)) = timeout(SILENCE, find_winner).await {
         settle(shared, &other).await;
     }
     shared.site.is_unchecked.store(false, Ordering::Release);

@@ -44,12 +44,10 @@ pub(super) async fn ask_voters(shared: &Shared) -> Vec<SiteStatus> {
 
 /// The name of a member that has rejoined, and has a copy of the successor.
 pub(super) async fn find_copy(shared: &Shared, successor: &Fork) -> Option<String> {
-    let (transport, site) = (shared.transport()?, &shared.site.config.site.name);
-    let neighbours = standby::ask_neighbours(transport.client(), site, &own_members(shared)).await;
-    let mut copies = neighbours
-        .into_iter()
-        .filter(|status| has_copy_of(status, &successor.cluster_id));
-    Some(copies.next()?.member)
+    let mut voters = ask_voters(shared).await.into_iter();
+    let (site, id) = (shared.site.name(), &successor.cluster_id);
+    let copy = voters.find(|own| own.site == site && has_copy_of(own, id))?;
+    Some(copy.member)
 }
 
 /// Asks the members without a raft connection whether they have replaced this cluster, and acts on that.
@@ -70,8 +68,7 @@ pub(crate) async fn look_for_successor(shared: &Arc<Shared>) -> anyhow::Result<(
             })
     };
     let absent: Vec<_> = own_members(shared).into_iter().filter(is_absent).collect();
-    let neighbours =
-        standby::ask_neighbours(transport.client(), &shared.site.config.site.name, &absent).await;
+    let neighbours = standby::ask_neighbours(transport.client(), shared.site.name(), &absent).await;
     if neighbours.is_empty() {
         return Ok(());
     }

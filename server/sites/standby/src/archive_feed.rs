@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, bail};
 use archive::{Archive, Heartbeat, HeartbeatObject, History, LogName, plan};
 use process::format_error;
 use proto::cairnpb::{LogObject, Position};
@@ -13,7 +13,7 @@ use crate::{
     feed::{Next, replaced_error},
     now,
     remote::within_timeout,
-    standby::Interruption,
+    standby::Fatal,
 };
 
 /// How long a history is followed before the member looks for a newer one: while all is well, and otherwise.
@@ -53,61 +53,47 @@ pub(crate) struct Cursor {
 
 impl Standby {
     /// Polls the archive if it can have news, and otherwise repeats the last result.
-    pub(crate) async fn poll_archive_when_due(
-        &self,
-        polls: &mut Polls,
-    ) -> Result<Next, Interruption> {
+    pub(crate) async fn poll_archive_when_due(&self, polls: &mut Polls) -> anyhow::Result<Next> {
         if let Some((result, due)) = &polls.last
             && Instant::now() < *due
             && !self.is_held()
         {
-            return Ok(result.clone().map_err(anyhow::Error::msg)?);
+            return result.clone().map_err(anyhow::Error::msg);
         }
         let polled = self.poll_archive(&mut polls.cursor).await;
         let (result, pause) = match &polled {
             Ok(next) => (Ok(*next), polls.cursor.as_ref().map(|cursor| cursor.pause)),
-            Err(Interruption::Retry(error) | Interruption::Fatal(error)) => {
-                (Err(format_error(error)), None)
-            }
+            Err(error) => (Err(format_error(error)), None),
         };
         polls.last = Some((result, Instant::now() + pause.unwrap_or(IDLE_INTERVAL)));
         polled
     }
 
     /// Appends all archived entries that continue the log.
-    pub(crate) async fn poll_archive(
-        &self,
-        cursor: &mut Option<Cursor>,
-    ) -> Result<Next, Interruption> {
+    pub(crate) async fn poll_archive(&self, cursor: &mut Option<Cursor>) -> anyhow::Result<Next> {
         let archive = self.remote.archive().await?;
         let cursor = self.renew_cursor(&archive, cursor).await?;
         // The heartbeat is read first, so that a listing never looks late beside it.
-        let heartbeat = archive.heartbeat(&cursor.history.cluster_id, &mut cursor.heartbeat);
+        let history = &cursor.history;
+        let heartbeat = archive.heartbeat(&history.cluster_id, &mut cursor.heartbeat);
         let heartbeat = within_timeout(heartbeat).await?;
         let time = heartbeat.as_ref().map(|beat| beat.time);
         let is_beating =
             std::mem::replace(&mut cursor.last_beat, time).is_some_and(|last| Some(last) != time);
 
         let earlier_end = self.log.extent().last_index();
-        let is_idle = is_beating
-            && heartbeat
-                .as_ref()
-                .is_some_and(|beat| beat.index == earlier_end);
+        let archived_end = heartbeat.as_ref().map(|beat| beat.index);
+        let is_idle = is_beating && archived_end == Some(earlier_end);
         let logs = match cursor.offset {
-            _ if is_idle => Ok(Vec::new()),
-            Some(offset) => archive.list_logs_from(cursor.history.id, offset).await,
-            None => archive.list_logs_around(&cursor.history, earlier_end).await,
+            _ if is_idle => Vec::new(),
+            Some(offset) => archive.list_logs_from(history.id, offset).await?,
+            None => archive.list_logs_around(history, earlier_end).await?,
         };
-        let logs = logs.map_err(anyhow::Error::from)?;
-        let is_damaged = self
-            .append_objects(&archive, &cursor.history, &logs)
-            .await?;
-        let end = self.log.extent().last_index();
-        if logs
-            .iter()
-            .any(|log| Some(log.last) == self.log.extent().end)
-        {
-            self.adopt_histories(&cursor.history.lineage)?;
+        let is_damaged = self.append_objects(&archive, history, &logs).await?;
+        let extent = self.log.extent();
+        let end = extent.last_index();
+        if logs.iter().any(|log| Some(log.last) == extent.end) {
+            self.adopt_histories(&history.lineage)?;
         }
         let is_needed = |log: &&LogName| log.last.index > end;
         let first_needed = logs.iter().find(is_needed).or(logs.last());
@@ -129,12 +115,12 @@ impl Standby {
         if cursor.lower_beats >= MAX_LOWER_BEATS {
             // Once the primary has overtaken the copy, its entries could pass for a gap.
             self.update_record(|following| following.has_diverged = true)?;
-            return Err(anyhow!(self.describe_other_history("the archive")).into());
+            bail!(self.describe_other_history("the archive"));
         }
         if is_idle || end > earlier_end {
             cursor.confirmed_at = Instant::now();
         }
-        let is_missing = heartbeat.is_some_and(|heartbeat| heartbeat.index > end);
+        let is_missing = archived_end > Some(end);
         cursor.pause = match logs.last() {
             Some(last) if end > earlier_end => time_until_next(last),
             _ if is_missing && cursor.confirmed_at.elapsed() < DOUBTFUL_HISTORY_LIFETIME => {
@@ -143,22 +129,18 @@ impl Standby {
             _ => IDLE_INTERVAL,
         };
         // Objects are uploaded in order, so a later one shows that the next will not come.
-        Ok(
-            if is_damaged || logs.iter().any(|log| log.before.index > end) {
-                Next::Lost
-            } else if is_missing {
-                Next::Missing
-            } else {
-                Next::Unknown
-            },
-        )
+        Ok(match () {
+            () if is_damaged || logs.iter().any(|log| log.before.index > end) => Next::Lost,
+            () if is_missing => Next::Missing,
+            () => Next::Unknown,
+        })
     }
 
     async fn renew_cursor<'a>(
         &self,
         archive: &Archive,
         slot: &'a mut Option<Cursor>,
-    ) -> Result<&'a mut Cursor, Interruption> {
+    ) -> anyhow::Result<&'a mut Cursor> {
         let is_valid = |cursor: &mut Cursor| {
             cursor.chosen_at.elapsed() < HISTORY_LIFETIME
                 && cursor.confirmed_at.max(cursor.chosen_at).elapsed() < DOUBTFUL_HISTORY_LIFETIME
@@ -210,31 +192,26 @@ impl Standby {
     }
 
     /// The newest history, which must be one of the followed cluster.
-    pub(crate) async fn choose_history(&self, archive: &Archive) -> Result<History, Interruption> {
+    pub(crate) async fn choose_history(&self, archive: &Archive) -> anyhow::Result<History> {
         let (newest, heartbeat) = self.remote.current_history().await?;
-        archive.check_key(&newest).map_err(anyhow::Error::from)?;
+        archive.check_key(&newest)?;
         self.note_revision(heartbeat.revision)?;
 
         // After a promotion the archive lags behind: its newest history is still that of an ancestor.
-        let own = self.status().await.map_err(Interruption::Fatal)?;
-        if own.cluster_id != newest.cluster_id
-            && own
-                .forks
-                .iter()
-                .any(|fork| fork.source == newest.cluster_id)
-        {
-            return Err(anyhow!("the archive has no backup of the new primary yet").into());
+        let own = self.status().await.map_err(Fatal)?;
+        let id = &newest.cluster_id;
+        if own.cluster_id != *id && own.forks.iter().any(|fork| fork.source == *id) {
+            bail!("the archive has no backup of the new primary yet");
         }
-        self.check_source(&newest.cluster_id, &heartbeat.forks)
-            .await?;
+        self.check_source(id, &heartbeat.forks).await?;
         // Whether a recovery has kept all entries of the copy shows when they are compared.
         let first_index = 1;
         self.check_history(&newest.lineage, first_index, "the archive")?;
-        let claim = within_timeout(archive.successor(&newest.cluster_id, &heartbeat.forks)).await?;
+        let claim = within_timeout(archive.successor(id, &heartbeat.forks)).await?;
         self.note_successor(claim.as_slice()).await?;
         match claim {
             // The old primary may have archived writes that the new one lacks.
-            Some(fork) if fork.site != self.config.site.name => Err(replaced_error(&fork).into()),
+            Some(fork) if fork.site != self.config.site.name => Err(replaced_error(&fork)),
             _ => Ok(newest),
         }
     }
@@ -245,15 +222,15 @@ impl Standby {
         archive: &Archive,
         history: &History,
         logs: &[LogName],
-    ) -> Result<bool, Interruption> {
+    ) -> anyhow::Result<bool> {
         let mut end = self.log.extent().end.context("the member has no base")?;
         for name in plan::chain(logs, end.index, end.term) {
             let object = match archive.get_log(history.id, name).await {
                 Err(error) if error.is_damage() => return Ok(true),
-                read => read.map_err(anyhow::Error::from)?,
+                read => read?,
             };
             if position_in(&object, end.index) != Some(end) {
-                return Err(anyhow!(self.describe_other_history("the archive")).into());
+                bail!(self.describe_other_history("the archive"));
             }
             self.take_entries(object.entries, &object.moments).await?;
             self.progress.lock().last_contact = Some(Instant::now());
@@ -265,11 +242,8 @@ impl Standby {
 
 /// How long the object after this one takes, if the writes go on as they were. A wrong clock adds at most one object's time.
 fn time_until_next(last: &LogName) -> Duration {
-    let period = last
-        .until
-        .saturating_sub(last.since)
-        .clamp(0, MAX_OBJECT_MILLIS)
-        + UPLOAD_MILLIS;
+    let collected_for = last.until.saturating_sub(last.since);
+    let period = collected_for.clamp(0, MAX_OBJECT_MILLIS) + UPLOAD_MILLIS;
     let age = now().saturating_sub(last.until).clamp(0, period);
     Duration::from_millis(period.abs_diff(age))
 }

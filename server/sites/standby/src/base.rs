@@ -8,46 +8,36 @@ use std::{
 };
 
 use anyhow::{Context, anyhow, ensure};
-use archive::{Archive, Base, Listing, plan};
+use archive::{Archive, Base, History, Listing, plan};
 use client::{Member, Members};
 use contract::room;
-use datadir::{check_disk, database::Source, received};
+use datadir::{DataPaths, check_disk, database::Source, received};
+use futures::TryFutureExt;
 use peer::SnapshotForm;
-use proto::cairnpb::{Position, SiteStatus};
+use proto::cairnpb::Position;
 use tracing::info;
 
-use crate::{Standby, archive_feed::position_in, run_blocking, standby::Interruption};
+use crate::{Answer, Standby, archive_feed::position_in, run_blocking, standby::Fatal};
 
-/// The base while it is downloaded, in the folder for snapshots.
-pub(crate) const DOWNLOAD_FILE: &str = "primary.db";
+pub(crate) const UNANSWERED: &str = "the primary does not answer";
 
 impl Standby {
     /// Loads a base from one of these members of the primary, or else from the archive.
-    pub(crate) async fn load_base(
-        &self,
-        primary: &[(Member, SiteStatus)],
-    ) -> Result<(), Interruption> {
-        let _ = fs::remove_file(self.download_path());
+    pub(crate) async fn load_base(&self, primary: &[Answer]) -> anyhow::Result<()> {
+        let path = download_path(&self.paths);
+        let _ = fs::remove_file(&path);
         let loaded = match primary {
-            [] if self.remote.has_archive() => self.load_from_archive().await,
-            [] => Err(anyhow!("the member needs a new copy").into()),
-            _ => self.load_from_primary(primary).await,
+            [] if self.remote.has_archive() => self.load_from_archive(&path).await,
+            [] => Err(anyhow!("the member needs a new copy")),
+            _ => self.load_from_primary(primary, &path).await,
         };
-        let _ = fs::remove_file(self.download_path());
+        let _ = fs::remove_file(&path);
         loaded
     }
 
     /// The journal is opened before the snapshot, and goes into the log during the import. So the primary's truncation
     /// cannot overtake the import, however long that takes.
-    async fn load_from_primary(
-        &self,
-        primary: &[(Member, SiteStatus)],
-    ) -> Result<(), Interruption> {
-        let members = self
-            .remote
-            .members
-            .as_ref()
-            .context("there is no --cairn-remote")?;
+    async fn load_from_primary(&self, primary: &[Answer], path: &Path) -> anyhow::Result<()> {
         // After an interrupted load, the journal may still continue the log.
         let mut journal = None;
         if let end @ Some(_) = self.log.extent().end {
@@ -58,49 +48,32 @@ impl Standby {
             journal = self.open_journal(primary, None).await?;
         }
         let journal = journal.context("no member of the primary has a journal")?;
-        let member = members
-            .configured()
-            .iter()
-            .find(|member| member.endpoint == journal.endpoint);
-        let member = member.context("the journal has no endpoint")?;
-        let status = members
-            .status(member)
-            .await
-            .context("the primary does not answer")?;
-        self.begin_load(journal.after, status.db_size_in_use.unsigned_abs())
-            .await?;
+        let is_sender = |(member, _): &&Answer| member.endpoint == journal.endpoint;
+        let sender = primary.iter().find(is_sender);
+        let (member, _) = sender.context("the journal has no endpoint")?;
+        let members = self.remote.members()?;
+        check_room(&self.paths, size_of_base(members, member).await?)?;
+        self.begin_load(journal.after).await?;
 
-        info!(
-            endpoint = member.endpoint,
-            "downloading a base from the primary"
-        );
+        let endpoint = &member.endpoint;
+        info!(endpoint, "downloading a base from the primary");
         let load = async {
-            let path = self.download_path();
-            download(members, member, &path).await?;
-            self.install(&path).await
+            download(members, member, path).await?;
+            self.install(path).await
         };
-        let spool = async {
-            match self.follow_journal(journal).await {
-                // The next round continues the log.
-                Err(Interruption::Retry(_)) => std::future::pending().await,
-                Err(fatal) => fatal,
-            }
-        };
+        let spool = self.follow_journal(journal);
         tokio::select! {
-            loaded = load => Ok(loaded?),
-            fatal = spool => Err(fatal),
+            loaded = load => loaded,
+            // After any other error, the next round continues the log.
+            Err(Ok(fatal)) = spool.map_err(anyhow::Error::downcast::<Fatal>) => Err(fatal.into()),
         }
     }
 
-    async fn load_from_archive(&self) -> Result<(), Interruption> {
+    async fn load_from_archive(&self, path: &Path) -> anyhow::Result<()> {
         let archive = self.remote.archive().await?;
         let history = self.choose_history(&archive).await?;
         self.check_replacement(&history.lineage, "the archive")?;
-        let listing = archive
-            .list_for(history, Some(plan::Target::Newest))
-            .await
-            .map_err(anyhow::Error::from)?
-            .intact();
+        let listing = list_newest(&archive, history).await?;
         let (own, extent) = (self.host.state(), self.log.extent());
         let oldest = if self.needs_base() {
             extent.start
@@ -119,22 +92,18 @@ impl Standby {
 
         let (index, start) = (manifest.index, find_start(&archive, &listing, base).await?);
         self.update_record(|following| following.min_lease_ttl = manifest.min_lease_ttl)?;
-        self.begin_load(start, manifest.bytes).await?;
+        check_room(&self.paths, manifest.bytes)?;
+        self.begin_load(start).await?;
 
         info!(index, "downloading a base from the archive");
-        let path = self.download_path();
-        archive
-            .get_base(listing.history.id, base, &path)
-            .await
-            .map_err(anyhow::Error::from)?;
-        self.install(&path).await?;
+        archive.get_base(listing.history.id, base, path).await?;
+        self.install(path).await?;
         self.progress.lock().times.add(index, base.time(), 0);
         Ok(())
     }
 
-    /// Checks that a base of `bytes` fits, and makes the log continue after `start`.
-    async fn begin_load(&self, start: Position, bytes: u64) -> Result<(), Interruption> {
-        check_room(&self.paths.folder, bytes)?;
+    /// Makes the log continue after `start`.
+    async fn begin_load(&self, start: Position) -> anyhow::Result<()> {
         self.progress.lock().is_loading = true;
         self.report(None);
 
@@ -159,38 +128,38 @@ impl Standby {
             return Ok(());
         }
         let folder = self.paths.snapshot_folder();
-        fs::rename(
-            download,
-            received::received_path(&folder, index, SnapshotForm::Database),
-        )?;
+        let received = received::received_path(&folder, index, SnapshotForm::Database);
+        fs::rename(download, received)?;
         self.host.install(index).await;
         self.progress.lock().bases += 1;
         Ok(())
     }
+}
 
-    fn download_path(&self) -> PathBuf {
-        self.paths.snapshot_folder().join(DOWNLOAD_FILE)
-    }
+/// The base while it is downloaded.
+pub(crate) fn download_path(paths: &DataPaths) -> PathBuf {
+    paths.snapshot_folder().join("primary.db")
 }
 
 /// Checks that a base of `bytes` can be downloaded and imported.
-pub(crate) fn check_room(folder: &Path, bytes: u64) -> anyhow::Result<()> {
-    check_disk(
-        folder,
-        bytes.saturating_add(room::free_bytes_to_install(bytes)),
-    )
-    .map(drop)
+pub(crate) fn check_room(paths: &DataPaths, bytes: u64) -> anyhow::Result<()> {
+    let needed = bytes.saturating_add(room::free_bytes_to_install(bytes));
+    check_disk(&paths.folder, needed).map(drop)
 }
 
-pub(crate) async fn download(
-    members: &Members,
-    member: &Member,
-    path: &Path,
-) -> anyhow::Result<()> {
-    let mut chunks = members
-        .snapshot_of(member)
-        .await
-        .context("the primary sends no snapshot")?;
+pub(crate) async fn size_of_base(members: &Members, member: &Member) -> anyhow::Result<u64> {
+    let status = members.status(member).await.context(UNANSWERED)?;
+    Ok(status.db_size_in_use.unsigned_abs())
+}
+
+pub(crate) async fn list_newest(archive: &Archive, history: History) -> anyhow::Result<Listing> {
+    let newest = Some(plan::Target::Newest);
+    Ok(archive.list_for(history, newest).await?.intact())
+}
+
+pub(crate) async fn download(from: &Members, member: &Member, path: &Path) -> anyhow::Result<()> {
+    let chunks = from.snapshot_of(member).await;
+    let mut chunks = chunks.context("the primary sends no snapshot")?;
     let write_error = || format!("could not write {}", path.display());
     let mut file = File::create(path).with_context(write_error)?;
     client::receive(&mut chunks, |chunk| {

@@ -4,7 +4,6 @@
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use anyhow::{Context, bail, ensure};
-use client::Member;
 use futures::future::join_all;
 use process::format_error;
 use proto::cairnpb::{FirstMember, Fork, SiteRole, SiteStatus};
@@ -15,7 +14,7 @@ use succession::{
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    Standby, find_migration_fence,
+    Answer, Standby, find_migration_fence,
     hold::{PEER_TIMEOUT, REPORT_PATH, Report},
     now,
     remote::{ClaimCheck, is_recent},
@@ -117,12 +116,12 @@ impl Standby {
     }
 
     /// The members of the followed cluster that answer, the newest first.
-    pub(crate) async fn ask_primary(&self) -> Vec<(Member, SiteStatus)> {
+    pub(crate) async fn ask_primary(&self) -> Vec<Answer> {
         self.members_of_source(self.remote.ask().await.statuses)
     }
 
     /// Lets the entries that wait for the delay count against the quota.
-    pub(crate) async fn measure_primary(&self, primary: &[(Member, SiteStatus)]) {
+    pub(crate) async fn measure_primary(&self, primary: &[Answer]) {
         if self.delay_millis() > 0
             && let (Some(members), Some((member, _))) = (&self.remote.members, primary.first())
             && let Ok(status) = members.with_call_timeout(PEER_TIMEOUT).status(member).await
@@ -198,27 +197,27 @@ impl Standby {
 
     /// While the journal works, no feed would show that the archive is the wrong one.
     async fn find_mismatch(&self, source: &str, forks: &[Fork]) -> Option<Mismatch> {
-        let current = self.remote.current_history().await.and_then(|current| {
-            let site = &self.config.site.name;
-            ensure!(
-                current.1.site != *site,
-                "the archive is that of site {site}, which is this one"
-            );
-            Ok(current)
-        });
-        let (history, heartbeat) = match current {
-            Ok(current) => current,
-            Err(error) => {
-                return Some(Mismatch {
-                    problem: format!(
-                        "a claim may not fence the primary: {}. Start its archiver, or correct --cairn-remote-archive",
-                        format_error(&error)
-                    ),
-                    has_running_cluster: false,
-                });
-            }
+        let mismatch = |problem: String| {
+            Some(Mismatch {
+                problem,
+                has_running_cluster: false,
+            })
         };
-        let id = &history.cluster_id;
+        let unfenced = |reason: String| {
+            mismatch(format!(
+                "a claim may not fence the primary: {reason}. Start its archiver, or correct --cairn-remote-archive"
+            ))
+        };
+        let (history, heartbeat) = match self.remote.current_history().await {
+            Ok(current) => current,
+            Err(error) => return unfenced(format_error(&error)),
+        };
+        let (id, site) = (&history.cluster_id, self.site());
+        if heartbeat.site == site {
+            return unfenced(format!(
+                "the archive is that of site {site}, which is this one"
+            ));
+        }
         if id != source && !forks.iter().any(|fork| fork.source == *id) {
             return Some(Mismatch {
                 problem: format!(
@@ -228,16 +227,9 @@ impl Standby {
                 has_running_cluster: is_recent(heartbeat.time),
             });
         }
-        self.remote
-            .archive()
-            .await
-            .ok()?
-            .check_key(&history)
-            .err()?;
-        Some(Mismatch {
-            problem: "no --cairn-remote-archive-key-file fits the newest backups, so their last writes cannot be read".to_owned(),
-            has_running_cluster: false,
-        })
+        let archive = self.remote.archive().await.ok()?;
+        archive.check_key(&history).err()?;
+        mismatch("no --cairn-remote-archive-key-file fits the newest backups, so their last writes cannot be read".into())
     }
 
     pub(crate) async fn keep_checking_members(&self) -> anyhow::Result<Infallible> {
@@ -274,25 +266,24 @@ impl Standby {
         if let Some(missing) = find_missing_setting(&statuses).filter(|_| needs_name) {
             bail!(missing);
         }
-        if let Some((_, status)) = primary.first() {
+        if let Some(status) = statuses.first() {
             ensure!(status.has_leader, "the primary has no leader");
             ensure!(
                 status.site != self.config.site.name,
                 "the primary has the same --cairn-site: give this site another name"
             );
-            ensure!(
-                status.obstacle.is_empty(),
+            let problem = format!(
                 "member {} of the primary: {}",
-                status.member,
-                status.obstacle
+                status.member, status.obstacle
             );
+            ensure!(status.obstacle.is_empty(), problem);
         }
         Ok(())
     }
 
     /// Measures the clock of the member that stamps the journal. It was read between `asked_at` and now, so a slow answer
     /// only leaves the last measurement as it is.
-    fn note_clock(&self, answers: &[(Member, SiteStatus)], asked_at: i64) {
+    fn note_clock(&self, answers: &[Answer], asked_at: i64) {
         let mut progress = self.progress.lock();
         let sender = answers
             .iter()
@@ -318,16 +309,15 @@ impl Standby {
             members.iter().any(|member| member.name == self.config.name),
             "it is not among the members that a promotion would have: stop it, or {advice}"
         );
-        for (member, report) in members.iter().zip(self.check_not_promoted(&members).await?) {
-            if report.is_none() && self.is_earlier_release(member).await {
-                continue;
-            }
-            let name = &member.name;
-            let report = report.with_context(|| {
-                format!(
+        let reports = self.check_not_promoted(&members).await?;
+        for member @ FirstMember { name, .. } in &members {
+            let Some(report) = reports.iter().find(|own| own.status.member == *name) else {
+                ensure!(
+                    self.is_earlier_release(member).await,
                     "member {name} does not answer at its peer URL. If it was replaced, {advice}"
-                )
-            })?;
+                );
+                continue;
+            };
             ensure!(
                 report.status.role() == SiteRole::Standby,
                 "member {name} is no standby"
@@ -354,13 +344,9 @@ impl Standby {
         if members == listed || listed.len() < members.len() {
             return Ok(());
         }
-        let agrees =
-            |report: Option<Report>| report.is_some_and(|report| report.initial_cluster == listed);
-        if ask_members(&self.peers, &self.config.site.name, &listed)
-            .await
-            .into_iter()
-            .all(agrees)
-        {
+        let reports = ask_members(&self.peers, self.site(), &listed).await;
+        let agreeing = reports.iter().filter(|own| own.initial_cluster == listed);
+        if agreeing.count() == listed.len() {
             self.remember(|following| following.members = listed)?;
         }
         Ok(())
@@ -370,12 +356,10 @@ impl Standby {
     pub(crate) async fn check_not_promoted(
         &self,
         members: &[FirstMember],
-    ) -> anyhow::Result<Vec<Option<Report>>> {
-        let (own, reports) = (
-            self.status().await?,
-            ask_members(&self.peers, &self.config.site.name, members).await,
-        );
-        for Report { status, .. } in reports.iter().flatten() {
+    ) -> anyhow::Result<Vec<Report>> {
+        let own = self.status().await?;
+        let reports = ask_members(&self.peers, self.site(), members).await;
+        for Report { status, .. } in &reports {
             if let Some(fork) = find_successor(&own, &status.forks) {
                 self.note_successor(&status.forks).await?;
                 bail!(
@@ -430,37 +414,29 @@ pub async fn ask_neighbours(
     site: &str,
     members: &[FirstMember],
 ) -> Vec<SiteStatus> {
-    let mut statuses = ask_voters(peers, members).await;
-    statuses.retain(|status| status.site == site);
-    statuses
+    let reports = ask_members(peers, site, members).await;
+    reports.into_iter().map(|report| report.status).collect()
 }
 
-/// The reports of those members of the site that answer.
-async fn ask_members(
-    peers: &peer::Client,
-    site: &str,
-    members: &[FirstMember],
-) -> Vec<Option<Report>> {
-    let ask = async |member| {
-        ask_member(peers, member)
-            .await
-            .filter(|report| report.status.site == site)
-    };
-    join_all(members.iter().map(ask)).await
-}
-
-/// The statuses of those members that answer, whichever site they name.
+/// The same, whichever site they name.
 pub async fn ask_voters(peers: &peer::Client, members: &[FirstMember]) -> Vec<SiteStatus> {
-    let reports = join_all(members.iter().map(|member| ask_member(peers, member))).await;
-    reports
-        .into_iter()
-        .flatten()
-        .map(|report| report.status)
+    ask_all(peers, members)
+        .await
+        .map(|own| own.status)
         .collect()
 }
 
-async fn ask_member(peers: &peer::Client, member: &FirstMember) -> Option<Report> {
-    let body = timeout(PEER_TIMEOUT, peers.get(&member.peer_urls, REPORT_PATH)).await;
-    let report: Report = serde_json::from_slice(&body.ok()??).ok()?;
-    (report.status.member == member.name).then_some(report)
+async fn ask_members(peers: &peer::Client, site: &str, members: &[FirstMember]) -> Vec<Report> {
+    let reports = ask_all(peers, members).await;
+    reports.filter(|own| own.status.site == site).collect()
+}
+
+async fn ask_all(peers: &peer::Client, members: &[FirstMember]) -> impl Iterator<Item = Report> {
+    let ask = async |member: &FirstMember| {
+        let body = timeout(PEER_TIMEOUT, peers.get(&member.peer_urls, REPORT_PATH)).await;
+        let report: Report = serde_json::from_slice(&body.ok()??).ok()?;
+        (report.status.member == member.name).then_some(report)
+    };
+    let reports = join_all(members.iter().map(ask)).await;
+    reports.into_iter().flatten()
 }

@@ -34,15 +34,10 @@ impl Standby {
 
             if feed == JOURNAL {
                 let newest = 0;
-                let was_compared = match self.ask_for_hash(newest).await {
-                    Some(theirs) => self.compare_with(theirs).await?,
-                    None => false,
-                };
-                let pause = if was_compared { INTERVAL } else { retry_delay };
-                retry_delay = if was_compared {
-                    FIRST_RETRY_DELAY
-                } else {
-                    (2 * retry_delay).min(INTERVAL)
+                let pause;
+                (pause, retry_delay) = match self.ask_for_hash(newest).await {
+                    Some(hash) if self.compare_with(hash).await? => (INTERVAL, FIRST_RETRY_DELAY),
+                    _ => (retry_delay, (2 * retry_delay).min(INTERVAL)),
                 };
                 // A new copy is compared at once.
                 let until = tokio::time::Instant::now() + pause;
@@ -85,13 +80,8 @@ impl Standby {
 
     async fn ask_for_hash(&self, revision: i64) -> Option<KeysHash> {
         let (member, _) = self.ask_primary().await.into_iter().next()?;
-        let response = self
-            .remote
-            .members
-            .as_ref()?
-            .hash_keys(&member, revision)
-            .await
-            .ok()?;
+        let members = self.remote.members().ok()?;
+        let response = members.hash_keys(&member, revision).await.ok()?;
         let is_of_source = format!("{:x}", response.header?.cluster_id) == self.source();
         is_of_source.then_some(KeysHash {
             revision: response.hash_revision,

@@ -5,12 +5,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, anyhow, ensure};
-use client::{JournalStream, Member, describe_status};
+use anyhow::{Context, anyhow, bail, ensure};
+use client::{JournalStream, describe_status};
 use datadir::role::Record;
 use process::format_error;
 use proto::{
-    cairnpb::{FollowResponse, Fork, History, Moment, Position, SiteRole, SiteStatus},
+    cairnpb::{FollowResponse, Fork, History, Moment, Position, SiteRole},
     raftpb::Entry,
 };
 use succession::{
@@ -22,9 +22,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Code;
 use tracing::info;
 
-use crate::{
-    Standby, archive_feed::Polls, ask_neighbours, describe_with_digest, standby::Interruption,
-};
+use crate::{Answer, Standby, archive_feed::Polls, describe, digest, standby::Fatal};
 
 /// The name of the other feed than [`JOURNAL`].
 pub(crate) const ARCHIVE: &str = "archive";
@@ -68,24 +66,22 @@ impl Standby {
                 () = stopped => Ok(()),
             };
             self.progress.lock().is_loading = false;
-            match result {
+            match result.map_err(anyhow::Error::downcast) {
                 Ok(()) => continue,
-                Err(Interruption::Retry(error)) => self.report(Some(&error)),
-                Err(Interruption::Fatal(error)) => return Err(error),
+                Err(Ok(Fatal(error))) => return Err(error),
+                Err(Err(error)) => self.report(Some(&error)),
             }
             sleep(RETRY_DELAY).await;
         }
     }
 
     /// Follows the journal as long as it can. Otherwise it polls the archive once, and loads a base if it must.
-    async fn run_round(&self, rounds: &mut Rounds) -> Result<(), Interruption> {
+    async fn run_round(&self, rounds: &mut Rounds) -> anyhow::Result<()> {
         let mut problems = Vec::new();
-        let mut note = |error| match error {
-            Interruption::Retry(error) => {
-                problems.push(format_error(&error));
-                Ok(())
-            }
-            fatal @ Interruption::Fatal(_) => Err(fatal),
+        let mut note = |error: anyhow::Error| {
+            problems.push(format_error(&error));
+            ensure!(!error.is::<Fatal>(), error);
+            Ok(())
         };
         let primary = match self.find_primary().await {
             Ok(members) => members,
@@ -122,11 +118,8 @@ impl Standby {
         let end = self.log.extent().last_index();
         let stuck = rounds.stuck.filter(|(index, _)| *index == end);
         rounds.stuck = (next == Next::Missing).then(|| stuck.unwrap_or((end, Instant::now())));
-        if next == Next::Lost
-            || rounds
-                .stuck
-                .is_some_and(|(_, since)| since.elapsed() > ARCHIVE_PATIENCE)
-        {
+        let stuck_for = rounds.stuck.map(|(_, since)| since.elapsed());
+        if next == Next::Lost || stuck_for > Some(ARCHIVE_PATIENCE) {
             rounds.polls = Polls::default();
             match self.load_base(&primary).await {
                 Ok(()) => return Ok(()),
@@ -139,7 +132,7 @@ impl Standby {
         }
         if !problems.is_empty() {
             problems.extend(self.name_kept_data().await);
-            return Err(anyhow!(problems.join("; ")).into());
+            bail!(problems.join("; "));
         }
         self.report(None);
         sleep(RETRY_DELAY).await;
@@ -149,7 +142,7 @@ impl Standby {
     /// The way back of a site that has set its data aside for a copy that does not come.
     async fn name_kept_data(&self) -> Option<String> {
         let kept = self.find_kept_data()?;
-        let neighbours = ask_neighbours(&self.peers, &self.config.site.name, &self.members()).await;
+        let neighbours = self.ask_neighbours().await;
         neighbours.iter().all(|status| status.index == 0).then(|| {
             format!(
                 "if the primary is gone, and no member of this site has a copy, 'cairn standby promote --abandon {}' \
@@ -162,42 +155,29 @@ impl Standby {
     }
 
     /// The members of the followed cluster that answer. Without `--cairn-remote` there are none.
-    async fn find_primary(&self) -> Result<Vec<(Member, SiteStatus)>, Interruption> {
+    async fn find_primary(&self) -> anyhow::Result<Vec<Answer>> {
         if self.remote.members.is_none() {
             return Ok(Vec::new());
         }
         let answers = self.remote.ask().await;
-        let Some((_, newest)) = answers
-            .statuses
-            .iter()
-            .find(|(_, status)| status.role() != SiteRole::Standby)
-        else {
-            return Err(match answers.statuses.first() {
-                Some((member, _)) => anyhow!(
-                    "{} is a standby too: promote one of the two sites",
-                    member.endpoint
-                ),
-                None => anyhow!("the primary does not answer: {}", answers.errors.join("; ")),
-            }
-            .into());
+        let Some((first, _)) = answers.statuses.first() else {
+            bail!("the primary does not answer: {}", answers.errors.join("; "));
         };
-        if let Some(fork) = answers
-            .statuses
-            .iter()
-            .find_map(|(_, status)| status.successor.as_ref())
-            && fork.source == newest.cluster_id
-        {
-            return Err(replaced_error(fork).into());
+        let statuses = || answers.statuses.iter().map(|(_, status)| status);
+        let Some(newest) = statuses().find(|status| status.role() != SiteRole::Standby) else {
+            let endpoint = &first.endpoint;
+            bail!("{endpoint} is a standby too: promote one of the two sites");
+        };
+        let successor = statuses().find_map(|status| status.successor.as_ref());
+        if let Some(fork) = successor.filter(|fork| fork.source == newest.cluster_id) {
+            return Err(replaced_error(fork));
         }
         self.check_source(&newest.cluster_id, &newest.forks).await?;
         Ok(self.members_of_source(answers.statuses))
     }
 
     /// Those of the other site's members that belong to the followed cluster. Members with a leader come first.
-    pub(crate) fn members_of_source(
-        &self,
-        mut members: Vec<(Member, SiteStatus)>,
-    ) -> Vec<(Member, SiteStatus)> {
+    pub(crate) fn members_of_source(&self, mut members: Vec<Answer>) -> Vec<Answer> {
         let source = self.source();
         members.retain(|(_, status)| {
             status.role() != SiteRole::Standby && status.cluster_id == source
@@ -212,7 +192,7 @@ impl Standby {
         &self,
         cluster_id: &str,
         forks: &[Fork],
-    ) -> Result<(), Interruption> {
+    ) -> anyhow::Result<()> {
         let source = self.source();
         if source.is_empty() {
             return self.update_record(|following| cluster_id.clone_into(&mut following.source));
@@ -221,11 +201,14 @@ impl Standby {
             return Ok(());
         }
         if self.has_unapplied_entries() || self.is_held() {
-            return Err(anyhow!("the other site has a new cluster, and this member has entries of the old one to apply").into());
+            bail!(
+                "the other site has a new cluster, and this member has entries of the old one to apply"
+            );
         }
 
-        let described = describe_with_digest(&self.config, source.clone(), self.host.state()).await;
-        let (own, digest) = described.map_err(Interruption::Fatal)?;
+        let state = self.host.state();
+        let own = describe(&self.config, source.clone(), state.clone()).await;
+        let (own, digest) = (own.map_err(Fatal)?, digest(state).await.map_err(Fatal)?);
         let members = self.following().members;
         let successor = find_successor(&own, forks).map(|fork| (fork, relate(&own, digest, fork)));
         let keep_data = own.index > 0;
@@ -236,21 +219,13 @@ impl Standby {
                 self.replace_copy(keep_data).await?;
                 return std::future::pending().await;
             }
-            Some((fork, Relation::Ahead)) => {
-                return Err(anyhow!(
-                    "site {} was promoted at revision {}, and this copy may have later writes. Save them, and run 'cairn standby rejoin'",
-                    fork.site,
-                    fork.revision
-                )
-                .into());
-            }
-            None => {
-                return Err(anyhow!(
-                    "the other site has cluster {cluster_id}, which does not continue this copy of cluster {source}. \
-                     If it is the right one, 'cairn standby rejoin' replaces the copy"
-                )
-                .into());
-            }
+            Some((Fork { site, revision, .. }, Relation::Ahead)) => bail!(
+                "site {site} was promoted at revision {revision}, and this copy may have later writes. Save them, and run 'cairn standby rejoin'"
+            ),
+            None => bail!(
+                "the other site has cluster {cluster_id}, which does not continue this copy of cluster {source}. \
+                 If it is the right one, 'cairn standby rejoin' replaces the copy"
+            ),
         };
         info!(
             "cluster-id" = cluster_id,
@@ -264,31 +239,26 @@ impl Standby {
     /// Opens the journal of the first member that continues `after`. `None` if all have truncated the next entry.
     pub(crate) async fn open_journal(
         &self,
-        primary: &[(Member, SiteStatus)],
+        primary: &[Answer],
         after: Option<Position>,
-    ) -> Result<Option<JournalStream>, Interruption> {
-        let members = self
-            .remote
-            .members
-            .as_ref()
-            .context("there is no --cairn-remote")?;
+    ) -> anyhow::Result<Option<JournalStream>> {
+        let members = self.remote.members()?;
         let own = self.host.state();
         let mut errors = Vec::new();
         for (member, status) in primary {
             // No entry can be compared after a gap. But a cluster's term and revision never decrease.
             let may_continue =
                 status.term >= own.applied.term && status.revision >= own.view.revision();
+            let endpoint = &member.endpoint;
             match members.open_journal_at(member, after).await {
                 Ok(journal) if format!("{:x}", journal.opened.cluster_id) == self.source() => {
                     // Only an entry with data identifies a log.
                     let is_proven = after.is_some_and(|after| after.checksum != 0);
                     let histories = &journal.opened.histories;
                     match after {
-                        None => self.check_replacement(histories, &member.endpoint)?,
+                        None => self.check_replacement(histories, endpoint)?,
                         Some(_) if is_proven => {}
-                        Some(after) => {
-                            self.check_history(histories, after.index, &member.endpoint)?
-                        }
+                        Some(after) => self.check_history(histories, after.index, endpoint)?,
                     }
                     self.adopt_histories(histories)?;
                     self.update_record(|following| {
@@ -297,10 +267,7 @@ impl Standby {
                     })?;
                     return Ok(Some(journal));
                 }
-                Ok(_) => errors.push(format!(
-                    "{} leads to more than one cluster",
-                    member.endpoint
-                )),
+                Ok(_) => errors.push(format!("{endpoint} leads to more than one cluster")),
                 Err(error) if error.code() == Code::OutOfRange && may_continue => {}
                 Err(error)
                     if matches!(error.code(), Code::OutOfRange | Code::FailedPrecondition) =>
@@ -309,15 +276,13 @@ impl Standby {
                     if error.code() == Code::FailedPrecondition {
                         self.update_record(|following| following.has_diverged = true)?;
                     }
-                    errors.push(self.describe_other_history(&member.endpoint));
+                    errors.push(self.describe_other_history(endpoint));
                 }
                 Err(error) => errors.push(describe_status(member, &error)),
             }
         }
         // One member may only lack a leader, while the others have truncated their logs.
-        if errors.len() == primary.len() {
-            return Err(anyhow!(errors.join("; ")).into());
-        }
+        ensure!(errors.len() < primary.len(), errors.join("; "));
         Ok(None)
     }
 
@@ -329,16 +294,9 @@ impl Standby {
         }
         // After a forced promotion, the entry with the ID may be delayed. A primary before 0.2.7 logs none.
         let adopted = self.following().histories;
-        let is_related = |own: &History| {
-            adopted
-                .iter()
-                .any(|other| history::is_same(&own.ids, &other.ids))
-        };
-        if own.first().is_none_or(is_related) {
-            adopted
-        } else {
-            own
-        }
+        let has_ids = |ids| adopted.iter().any(|own| history::is_same(ids, &own.ids));
+        let is_related = own.first().is_none_or(|first| has_ids(&first.ids));
+        if is_related { adopted } else { own }
     }
 
     /// Gives a copy without an identity that of the feed that continues it.
@@ -399,25 +357,16 @@ impl Standby {
     pub(crate) async fn follow_journal(
         &self,
         mut journal: JournalStream,
-    ) -> Result<Infallible, Interruption> {
-        let members = self
-            .remote
-            .members
-            .as_ref()
-            .context("there is no --cairn-remote")?;
+    ) -> anyhow::Result<Infallible> {
+        let members = self.remote.members()?;
         let endpoint = journal.endpoint.clone();
         self.progress.lock().journal_endpoint.clone_from(&endpoint);
-        info!(
-            endpoint,
-            index = journal.after.index,
-            "following the journal"
-        );
+        let index = journal.after.index;
+        info!(endpoint, index, "following the journal");
         let read = async {
             loop {
-                let response = journal
-                    .next()
-                    .await
-                    .with_context(|| format!("the journal of {endpoint} has ended"))?;
+                let ended = || format!("the journal of {endpoint} has ended");
+                let response = journal.next().await.with_context(ended)?;
                 self.take_response(response).await?;
                 self.progress.lock().feed = JOURNAL;
                 self.report(None);
@@ -425,11 +374,11 @@ impl Standby {
         };
         tokio::select! {
             result = read => result,
-            error = members.wait_until_stale(&endpoint) => Err(error.into()),
+            error = members.wait_until_stale(&endpoint) => Err(error),
         }
     }
 
-    async fn take_response(&self, response: FollowResponse) -> Result<(), Interruption> {
+    async fn take_response(&self, response: FollowResponse) -> anyhow::Result<()> {
         self.take_entries(response.entries, &response.moments)
             .await?;
         let mut progress = self.progress.lock();
@@ -443,15 +392,12 @@ impl Standby {
         &self,
         entries: Vec<Entry>,
         moments: &[Moment],
-    ) -> Result<(), Interruption> {
+    ) -> anyhow::Result<()> {
         if !entries.is_empty() {
             // A delayed standby can fill its disk. It stops before, and keeps serving.
             datadir::check_disk(&self.log.folder, 0)?;
         }
-        self.log
-            .append(entries)
-            .await
-            .map_err(Interruption::Fatal)?;
+        self.log.append(entries).await.map_err(Fatal)?;
         let delay = self.delay_millis();
         let mut progress = self.progress.lock();
         for moment in moments {
@@ -462,27 +408,21 @@ impl Standby {
 
     /// Reads what the feeds still have, for a forced promotion. Returns what could not be read.
     pub(crate) async fn read_rest(&self, tries_journal: bool, tries_archive: bool) -> Vec<String> {
-        let mut results = Vec::new();
-        if self.needs_base() {
-            return Vec::new();
+        let mut failures = Vec::new();
+        for (feed, is_tried) in [(JOURNAL, tries_journal), (ARCHIVE, tries_archive)] {
+            let read = match feed {
+                _ if !is_tried || self.needs_base() => continue,
+                JOURNAL => self.read_rest_of_journal().await,
+                _ => self.poll_archive(&mut None).await.map(drop),
+            };
+            if let Err(error) = read.as_ref().map_err(format_error) {
+                failures.push(format!("the rest of the {feed} could not be read: {error}"));
+            }
         }
-        if tries_journal {
-            results.push((JOURNAL, self.read_rest_of_journal().await));
-        }
-        if tries_archive {
-            results.push((ARCHIVE, self.poll_archive(&mut None).await.map(drop)));
-        }
-        let failures = results.into_iter().filter_map(|(feed, result)| {
-            let (Interruption::Retry(error) | Interruption::Fatal(error)) = result.err()?;
-            Some(format!(
-                "the rest of the {feed} could not be read: {}",
-                format_error(&error)
-            ))
-        });
-        failures.collect()
+        failures
     }
 
-    async fn read_rest_of_journal(&self) -> Result<(), Interruption> {
+    async fn read_rest_of_journal(&self) -> anyhow::Result<()> {
         let mut primary = self.ask_primary().await;
         let end = self.log.extent().last_index();
         primary.retain(|(_, status)| status.index > end);

@@ -33,7 +33,7 @@ use tokio::{
 use tracing::warn;
 
 use crate::{
-    Standby, describe_with_digest, find_migration_fence,
+    Standby, digest, find_migration_fence,
     role::new_cluster,
     standby::{Control, initial_cluster},
 };
@@ -192,18 +192,12 @@ impl Standby {
             Request::Join(fork) => self.join_fork(fork).await?,
             Request::Entries(after) => {
                 let entries = self.log.read(after, self.log.extent().last_index()).await?;
-                return Ok(FollowResponse {
-                    entries,
-                    ..FollowResponse::default()
-                }
-                .encode_to_vec());
+                let mut response = FollowResponse::default();
+                response.entries.extend(entries);
+                return Ok(response.encode_to_vec());
             }
         }
-        let drained = self
-            .hold
-            .lock()
-            .as_ref()
-            .and_then(|hold| hold.drained.clone());
+        let drained = (self.hold.lock().as_ref()).and_then(|hold| hold.drained.clone());
         let report = match drained {
             Some(report) => report,
             None => self.report_with(self.status().await?),
@@ -358,9 +352,7 @@ impl Standby {
         });
         self.log.set_closed(true).await?;
         self.finish_replay().await;
-        let (_, digest) =
-            describe_with_digest(&self.config, self.source(), self.host.state()).await?;
-        Ok((self.status().await?, digest))
+        Ok((self.status().await?, digest(self.host.state()).await?))
     }
 
     fn begin_fork(&self, attempt: u64, fork: Fork) -> anyhow::Result<()> {
@@ -379,15 +371,12 @@ impl Standby {
 
     async fn join_fork(&self, fork: Fork) -> anyhow::Result<()> {
         new_cluster(&fork, &self.config.name)?;
-        let source = self.source();
-        if fork.site != self.config.site.name
-            || !(source.is_empty() || source == fork.source || self.applied() == 0)
-        {
-            return Err(anyhow!(
-                "it follows cluster {source} at site {}",
-                self.config.site.name
-            ));
-        }
+        let (source, site) = (self.source(), self.site());
+        ensure!(
+            fork.site == site
+                && (source.is_empty() || source == fork.source || self.applied() == 0),
+            "it follows cluster {source} at site {site}"
+        );
         let drained = self.hold.lock().as_mut().and_then(|hold| {
             hold.end();
             hold.drained.take()

@@ -39,9 +39,11 @@ pub use rejoin::Rejoin;
 pub use remote::{Remote, SILENCE, is_recent};
 pub use role::{Role, is_empty_beside_primary, prepare};
 pub use standby::{Host, Standby};
-pub use status::{describe, describe_with_digest, find_migration_fence};
+pub use status::{describe, digest, find_migration_fence};
 
 type State = state::Published<engine::RocksSnapshot>;
+/// A member of the other site, with the status that it has reported.
+type Answer = (client::Member, proto::cairnpb::SiteStatus);
 
 /// Runs work for the disk on a blocking thread.
 async fn run_blocking<T: Send + 'static>(

@@ -21,8 +21,7 @@ use proto::cairnpb::{
     site_change::Change,
 };
 use succession::{
-    Fence, Token,
-    agreement::{self, Ballot, Outcome},
+    Fence, Token, agreement,
     fork::{descends_from, find_successor},
     handover::Handover,
     history,
@@ -32,7 +31,7 @@ use tonic::Code;
 use tracing::{info, warn};
 
 use crate::{
-    Standby, ask_neighbours,
+    Answer, Standby, ask_neighbours,
     hold::{self, Goal, HOLD_TIMEOUT, PEER_TIMEOUT, POLL_INTERVAL, Report, Request},
     remote::{WITHOUT_CLAIM_HINT, within_timeout},
     role::new_cluster,
@@ -174,17 +173,12 @@ impl Attempt<'_> {
     async fn run(&mut self, way: &Way, is_own_list: bool) -> anyhow::Result<Fork> {
         let is_forced = matches!(way, Way::Abandon(_));
         let earlier_claim = self.check_archive(is_forced).await?;
-        if self.standby.delay_millis() > 0 {
-            self.standby
-                .measure_primary(&self.standby.ask_primary().await)
-                .await;
+        let (standby, own_list) = (self.standby, self.standby.members());
+        if standby.delay_millis() > 0 {
+            standby.measure_primary(&standby.ask_primary().await).await;
         }
-        let own_list = self.standby.members();
-        let (others, reserved) = join(
-            self.standby.check_not_promoted(&own_list),
-            self.reserve(is_own_list),
-        )
-        .await;
+        let others = standby.check_not_promoted(&own_list);
+        let (others, reserved) = join(others, self.reserve(is_own_list)).await;
         others.and(reserved)?;
         self.check_room(is_forced).await?;
         self.check_return().await?;
@@ -237,12 +231,9 @@ impl Attempt<'_> {
 
         // This process ends soon after its own request, so that is the last one unless only it has the state.
         let begin = Request::Begin(self.number, fork.clone());
-        let begun = self.send(&first, &begin).await;
-        begun.with_context(|| {
-            format!(
-                "member {} may not have been promoted: look at the status, and try again",
-                first.name
-            )
+        let name = &first.name;
+        self.send(&first, &begin).await.with_context(|| {
+            format!("member {name} may not have been promoted: look at the status, and try again")
         })?;
         info!(
             revision = fork.revision,
@@ -269,31 +260,28 @@ impl Attempt<'_> {
         }
     }
 
-    fn majority(&self) -> usize {
-        agreement::majority(self.members.len())
+    /// The last reports of the members that take part.
+    fn reports(&self) -> impl Iterator<Item = &Report> + Clone {
+        self.reserved.iter().map(|(_, report)| report)
     }
 
-    /// The outcome among `members`. Those that take no part in this attempt may go either way.
-    fn decide(
-        &self,
-        members: &[FirstMember],
-        ballot: impl Fn(&Report) -> Ballot,
-    ) -> Option<Outcome> {
-        agreement::decide(members.iter().map(|member| {
-            let reserved = self.reserved.iter().find(|(own, _)| own == member);
-            reserved.map_or(Ballot::Open, |(_, report)| ballot(report))
-        }))
+    fn statuses(&self) -> impl Iterator<Item = &SiteStatus> + Clone {
+        self.reports().map(|report| &report.status)
+    }
+
+    /// Adds a warning, unless an earlier step or another member has given it.
+    fn warn(&mut self, warning: impl Into<String>) {
+        let warning = warning.into();
+        if !self.warnings.contains(&warning) {
+            self.warnings.push(warning);
+        }
     }
 
     async fn send(&self, member: &FirstMember, request: &Request) -> anyhow::Result<Report> {
-        let response = timeout(
-            PEER_TIMEOUT,
-            hold::send(&self.standby.peers, &member.peer_urls, request),
-        )
-        .await;
-        Ok(serde_json::from_slice(
-            &response.context("it does not answer")??,
-        )?)
+        let response = hold::send(&self.standby.peers, &member.peer_urls, request);
+        let response = timeout(PEER_TIMEOUT, response).await;
+        let body = response.context("it does not answer")??;
+        Ok(serde_json::from_slice(&body)?)
     }
 
     /// Sends a request to the members that take part, and leaves out those that fail. A majority must remain.
@@ -310,10 +298,10 @@ impl Attempt<'_> {
                 )),
             }
         }
+        let needed = agreement::majority(self.members.len());
         ensure!(
-            self.reserved.len() >= self.majority(),
-            "a promotion needs {} of the {} members: {}. If they are gone for good, name the others with --members",
-            self.majority(),
+            self.reserved.len() >= needed,
+            "a promotion needs {needed} of the {} members: {}. If they are gone for good, name the others with --members",
             self.members.len(),
             self.absences.join("; ")
         );
@@ -337,17 +325,11 @@ impl Attempt<'_> {
     }
 
     async fn reserve(&mut self, is_own_list: bool) -> anyhow::Result<()> {
-        self.reserved = self
-            .members
-            .iter()
-            .map(|member| (member.clone(), Report::default()))
-            .collect();
-        let list = if is_own_list {
-            self.members.clone()
-        } else {
-            Vec::new()
-        };
-        self.send_to_all(&Request::Reserve(self.number, list)).await
+        let unasked = |member: &FirstMember| (member.clone(), Report::default());
+        self.reserved = self.members.iter().map(unasked).collect();
+        let list = is_own_list.then(|| self.members.clone());
+        let request = Request::Reserve(self.number, list.unwrap_or_default());
+        self.send_to_all(&request).await
     }
 
     /// Asks all members for new reports, which also keeps them reserved.
@@ -359,33 +341,19 @@ impl Attempt<'_> {
     /// The token of a switchover that was interrupted after its claim. The old primary may be a standby by now.
     fn find_claimed_token(&self, claim: Option<&Fork>) -> Option<String> {
         let claim = claim.filter(|claim| !claim.is_forced)?;
-        let mut statuses = self.reserved.iter().map(|(_, report)| &report.status);
-        let fenced =
-            statuses.find(|status| status.revision == claim.revision && !status.token.is_empty());
-        fenced.map(|status| status.token.clone())
+        let is_fenced = |own: &&SiteStatus| own.revision == claim.revision && !own.token.is_empty();
+        Some(self.statuses().find(is_fenced)?.token.clone())
     }
 
     /// Refuses a switchover that would pause writes for long, or has no proof that the copies are right.
     async fn check_switchover(&self) -> anyhow::Result<()> {
-        let (site, primary) = (
-            &self.standby.config.site.name,
-            self.standby.ask_primary().await,
-        );
+        let (site, primary) = (self.standby.site(), self.standby.ask_primary().await);
         let primary: Vec<_> = primary.iter().map(|(_, status)| status).collect();
         // A member that could not restart has refused to take part, and would still be asked to join.
-        let all = ask_neighbours(&self.standby.peers, site, &self.members).await;
-        let is_left_out = |own: &&SiteStatus| {
-            !self
-                .reserved
-                .iter()
-                .any(|(member, _)| member.name == own.member)
-        };
-        let blocked = all
-            .iter()
-            .filter(is_left_out)
-            .filter(|own| own.blocks_handover);
-        let reserved = self.reserved.iter().map(|(_, report)| &report.status);
-        let own: Vec<_> = reserved.chain(blocked).collect();
+        let mut blocked = ask_neighbours(&self.standby.peers, site, &self.members).await;
+        blocked.retain(|own| own.blocks_handover);
+        blocked.retain(|own| self.statuses().all(|other| other.member != own.member));
+        let own: Vec<_> = self.statuses().chain(&blocked).collect();
         let find = |way: Handover| {
             way.find_obstacles(&primary, site, &own, self.members.len() - own.len())
         };
@@ -438,21 +406,12 @@ impl Attempt<'_> {
 
         // A call that times out may still take effect.
         self.owns_fence = status.role() == SiteRole::Primary;
-        let (members, site) = (
-            members.with_call_timeout(HOLD_TIMEOUT / 3),
-            &standby.config.site.name,
-        );
-        let mut fenced = members
-            .change_site(member, Change::TakeOver(site.clone()))
-            .await;
+        let members = members.with_call_timeout(HOLD_TIMEOUT / 3);
+        let ask_for = |change| members.change_site(member, change);
+        let mut fenced = ask_for(Change::TakeOver(standby.site().into())).await;
         // A primary up to 0.2.10 knows only the request of a demotion, and makes no checks for it.
-        if fenced
-            .as_ref()
-            .is_err_and(|error| error.code() == Code::InvalidArgument)
-        {
-            fenced = members
-                .change_site(member, Change::Fence(site.clone()))
-                .await;
+        if matches!(&fenced, Err(error) if error.code() == Code::InvalidArgument) {
+            fenced = ask_for(Change::Fence(standby.site().into())).await;
         }
         match fenced {
             Ok(changed) => Ok(Fencing::Raised(changed.status.unwrap_or_default().token)),
@@ -467,12 +426,8 @@ impl Attempt<'_> {
     /// Waits until a majority has stopped at the state of a token.
     async fn drain_to_token(&mut self, token: &str, limit: Duration) -> anyhow::Result<()> {
         let revision = token.parse::<Token>().map_err(anyhow::Error::msg)?.revision;
-        ensure!(
-            self.reserved
-                .iter()
-                .all(|(_, report)| report.status.revision <= revision),
-            VOID_TOKEN
-        );
+        let is_void = self.statuses().any(|own| own.revision > revision);
+        ensure!(!is_void, VOID_TOKEN);
         self.send_to_all(&Request::Drain(self.number, Goal::Token(token.to_owned())))
             .await?;
         let is_there = |report: &Report| {
@@ -480,34 +435,21 @@ impl Attempt<'_> {
         };
         let mut deadline = Instant::now() + limit;
         loop {
-            let ballot = |report: &Report| {
-                if is_there(report) {
-                    Ballot::For
-                } else {
-                    Ballot::Open
-                }
-            };
-            let has_majority = self.decide(&self.members, ballot) == Some(Outcome::Committed);
+            let arrived = self.reports().filter(|report| is_there(report)).count();
+            let has_majority = arrived >= agreement::majority(self.members.len());
             if has_majority {
                 deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
             }
-            let are_all_there = self.reserved.iter().all(|(_, report)| is_there(report));
-            if are_all_there || (has_majority && Instant::now() >= deadline) {
+            if arrived == self.reserved.len() || (has_majority && Instant::now() >= deadline) {
                 break;
             }
             if Instant::now() >= deadline {
-                let states = self.reserved.iter().map(|(member, Report { status, .. })| {
-                    let problem = if status.differs {
-                        "its hash differs"
-                    } else {
-                        &status.problem
-                    };
-                    format!(
-                        "member {} is at revision {} {problem}",
-                        member.name, status.revision
-                    )
-                    .trim()
-                    .to_owned()
+                let states = self.statuses().map(|own| {
+                    let problem = own.differs.then_some("its hash differs");
+                    let (member, problem) = (&own.member, problem.unwrap_or(&own.problem));
+                    let state =
+                        format!("member {member} is at revision {} {problem}", own.revision);
+                    state.trim().to_owned()
                 });
                 bail!(
                     "no majority has reached the state of the token {token}: {}. Check that the primary is still fenced, and try again",
@@ -518,12 +460,8 @@ impl Attempt<'_> {
             self.poll().await?;
         }
         // The others cannot be the first member.
-        for (_, report) in self
-            .reserved
-            .iter_mut()
-            .filter(|(_, report)| !is_there(report))
-        {
-            report.digest = None;
+        for (_, report) in &mut self.reserved {
+            report.digest = report.digest.filter(|_| is_there(report));
         }
         Ok(())
     }
@@ -531,21 +469,11 @@ impl Attempt<'_> {
     /// Refuses the token of a demotion that was cancelled, as far as the primary can be asked. Each of promotion and
     /// cancellation shows in a status before it asks the other site, so at least one sees the other.
     async fn check_still_fenced(&self) -> anyhow::Result<()> {
-        let indexes = self
-            .reserved
-            .iter()
-            .filter(|(_, report)| report.digest.is_some());
-        let fenced_at = indexes
-            .map(|(_, report)| report.status.index)
-            .min()
-            .unwrap_or_default();
+        let stopped = self.reports().filter(|report| report.digest.is_some());
+        let fenced_at = stopped.map(|report| report.status.index).min().unwrap_or(0);
         let primary = self.standby.ask_primary().await;
-        ensure!(
-            !primary
-                .iter()
-                .any(|(_, status)| status.role() == SiteRole::Primary && status.index > fenced_at),
-            VOID_TOKEN
-        );
+        let is_open = |(_, own): &Answer| own.role() == SiteRole::Primary && own.index > fenced_at;
+        ensure!(!primary.iter().any(is_open), VOID_TOKEN);
         ensure!(
             !primary.iter().any(|(_, status)| status.is_cancelling),
             "the demotion of the primary is being cancelled. Look at its status, and try again"
@@ -562,8 +490,7 @@ impl Attempt<'_> {
             // A primary that was not fenced may still have a member that answers.
             is_reachable = !matches!(fenced, Fencing::Unreachable(_));
             if let Fencing::Failed(error) | Fencing::Unreachable(error) = fenced {
-                self.warnings
-                    .push(format!("the old primary is not fenced yet: {error}"));
+                self.warn(format!("the old primary is not fenced yet: {error}"));
             }
         }
         let goal = Goal::Rest {
@@ -573,20 +500,13 @@ impl Attempt<'_> {
         self.drain_all(goal).await?;
 
         let (newest, fork) = self.choose_fork(true)?;
-        let is_behind =
-            |(_, report): &(FirstMember, Report)| report.status.index > 0 && !report.is_at(&fork);
-        if self.reserved.iter().any(is_behind) {
+        let is_behind = |report: &Report| report.status.index > 0 && !report.is_at(&fork);
+        if self.reports().any(is_behind) {
             self.drain_all(Goal::Peer(fork.index, newest.peer_urls))
                 .await?;
         }
-        for warning in self
-            .reserved
-            .iter()
-            .flat_map(|(_, report)| &report.warnings)
-        {
-            if !self.warnings.contains(warning) {
-                self.warnings.push(warning.clone());
-            }
+        for warning in Vec::from_iter(self.reports().flat_map(|own| own.warnings.clone())) {
+            self.warn(warning);
         }
         Ok(())
     }
@@ -595,11 +515,7 @@ impl Attempt<'_> {
     async fn drain_all(&mut self, goal: Goal) -> anyhow::Result<()> {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         self.send_to_all(&Request::Drain(self.number, goal)).await?;
-        while let Some((member, _)) = self
-            .reserved
-            .iter()
-            .find(|(_, report)| report.digest.is_none())
-        {
+        while let Some((member, _)) = self.reserved.iter().find(|(_, own)| own.digest.is_none()) {
             ensure!(
                 Instant::now() < deadline,
                 "member {} is still applying the last entries. Try again, or stop that member",
@@ -614,18 +530,15 @@ impl Attempt<'_> {
     /// The member with the newest state, and the fork at that state.
     fn choose_fork(&mut self, is_forced: bool) -> anyhow::Result<(FirstMember, Fork)> {
         let own_name = &self.standby.config.name;
-        let stopped = self
-            .reserved
+        let mut stopped = self.reserved.clone();
+        stopped.retain(|(_, report)| report.digest.is_some() && report.status.index > 0);
+        let newest = stopped
             .iter()
-            .filter(|(_, report)| report.digest.is_some() && report.status.index > 0);
-        let newest = stopped.max_by_key(|(member, Report { status, .. })| {
-            (!status.differs, status.index, member.name != *own_name)
-        });
+            .max_by_key(|(member, Report { status, .. })| {
+                (!status.differs, status.index, member.name != *own_name)
+            });
         let (member, Report { status, digest, .. }) = newest.context("no member has a copy")?;
-        let times = self
-            .reserved
-            .iter()
-            .map(|(_, report)| report.status.current_at);
+        let times = self.statuses().map(|status| status.current_at);
         let mut fork = Fork {
             index: status.index,
             term: status.term,
@@ -634,13 +547,11 @@ impl Attempt<'_> {
             is_forced,
             current_at: times.max().unwrap_or_default(),
             source_history: history::ids(&status.histories).to_vec(),
-            used_revision: if is_forced {
-                self.used_revision_above(status.revision)?
-            } else {
-                0
-            },
             ..self.blank_fork()
         };
+        if is_forced {
+            fork.used_revision = self.used_revision_above(status.revision)?;
+        }
         // A restore can have the ID of its ancestor, and end at the same index. Its successor would then pass for the
         // ancestor's. The new log begins far after the fork, so the next index serves as well.
         loop {
@@ -650,10 +561,8 @@ impl Attempt<'_> {
             }
             fork.index += 1;
         }
-        let warning =
-            "the hashes of all copies have differed from the primary's: check the data".to_owned();
-        if status.differs && !self.warnings.contains(&warning) {
-            self.warnings.push(warning);
+        if status.differs {
+            self.warn("the hashes of all copies have differed from the primary's: check the data");
         }
         Ok((member.clone(), fork))
     }
@@ -661,9 +570,8 @@ impl Attempt<'_> {
     async fn claim(&mut self, fork: &Fork, earlier: Option<&Fork>) -> anyhow::Result<()> {
         if !self.claims {
             if fork.is_forced {
-                self.warnings.push(
-                    "the succession is not claimed in an archive: do not promote another standby"
-                        .to_owned(),
+                self.warn(
+                    "the succession is not claimed in an archive: do not promote another standby",
                 );
             }
             return Ok(());
@@ -685,7 +593,7 @@ impl Attempt<'_> {
     }
 
     /// Lifts the fence of this attempt, and lets the members follow again. Returns `error` with the outcome.
-    async fn give_up(&mut self, error: anyhow::Error) -> anyhow::Error {
+    async fn give_up(&mut self, mut error: anyhow::Error) -> anyhow::Error {
         if self.is_committing {
             // The members wait for their timeout, and then report that the outcome is unknown.
             return anyhow!(
@@ -693,31 +601,15 @@ impl Attempt<'_> {
                 format_error(&error)
             );
         }
-        let mut error = error;
-        if let Some(members) = self
-            .standby
-            .remote
-            .members
-            .as_ref()
-            .filter(|_| self.owns_fence)
-        {
+        let standby = self.standby;
+        if let Some(members) = standby.remote.members.as_ref().filter(|_| self.owns_fence) {
             // The members are still reserved, so no other attempt can rely on this fence.
-            let primary = self.standby.ask_primary().await;
-            let own_fence = Fence::for_site(&self.standby.config.site.name);
-            let is_lifted = match primary.first() {
+            let lift = Change::Unfence(Unfence { force: true });
+            let is_foreign = |token: Token| token.fence != Fence::for_site(standby.site());
+            let is_lifted = match standby.ask_primary().await.first() {
                 // The request has timed out, and another site was faster.
-                Some((_, status))
-                    if status
-                        .token
-                        .parse::<Token>()
-                        .is_ok_and(|token| token.fence != own_fence) =>
-                {
-                    false
-                }
-                Some((member, _)) => members
-                    .change_site(member, Change::Unfence(Unfence { force: true }))
-                    .await
-                    .is_ok(),
+                Some((_, status)) if status.token.parse().is_ok_and(is_foreign) => false,
+                Some((member, _)) => members.change_site(member, lift).await.is_ok(),
                 None => false,
             };
             let outcome = if is_lifted {
@@ -728,12 +620,7 @@ impl Attempt<'_> {
             error = anyhow!("{}. {outcome}", format_error(&error));
         }
         let release = Request::Release(self.number);
-        join_all(
-            self.members
-                .iter()
-                .map(|member| self.send(member, &release)),
-        )
-        .await;
+        join_all(self.members.iter().map(|own| self.send(own, &release))).await;
         error
     }
 }

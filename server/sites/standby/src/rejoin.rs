@@ -3,7 +3,6 @@
 
 use std::{
     fs,
-    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -19,14 +18,17 @@ use datadir::{
     DataPaths, check_disk, create_private_folder,
     role::{Following, Record},
 };
-use proto::cairnpb::{History, Position, SiteStatus};
+use proto::{
+    cairnpb::{History, Position, SiteStatus},
+    raftpb::Entry,
+};
 use succession::{fork::find_successor, history};
 use tokio::{sync::OwnedRwLockWriteGuard, time::timeout};
 use tracing::info;
 
 use crate::{
     Log, Remote,
-    base::{DOWNLOAD_FILE, check_room, download, find_start, open_base},
+    base::{self, UNANSWERED, download_path},
     remote::leads,
     role::{draft_of, remove_draft},
     run_blocking,
@@ -109,36 +111,25 @@ impl Rejoin<'_> {
         members: &Members,
         member: &Member,
     ) -> anyhow::Result<Following> {
-        let unanswered = "the primary does not answer";
-        let mut journal = members
-            .open_journal_at(member, None)
-            .await
-            .context(unanswered)?;
-        let bytes = members
-            .status(member)
-            .await
-            .context(unanswered)?
-            .db_size_in_use;
+        let journal = members.open_journal_at(member, None).await;
+        let mut journal = journal.context(UNANSWERED)?;
         let (opened, start) = (journal.opened.clone(), journal.after);
         let source = format!("{:x}", opened.cluster_id);
-        draft.begin(start, bytes.unsigned_abs()).await?;
+        let bytes = base::size_of_base(members, member).await?;
+        draft.begin(start, bytes).await?;
 
         let load = async {
-            download(members, member, &draft.download_path()).await?;
+            base::download(members, member, &download_path(&draft.paths)).await?;
             let imported = draft.import().await?;
             let needed = self.last_own_index(&source, &opened.histories);
             let mut extent = draft.log.extent.subscribe();
             let caught_up = extent.wait_for(|extent| extent.last_index().max(imported) >= needed);
-            timeout(CATCH_UP_TIMEOUT, caught_up)
-                .await
-                .map(drop)
-                .ok()
-                .context(OLDER_COPY)
+            let has_caught_up = timeout(CATCH_UP_TIMEOUT, caught_up).await.is_ok();
+            has_caught_up.then_some(()).context(OLDER_COPY)
         };
         let spool = async {
             while let Ok(response) = journal.next().await {
-                check_disk(&draft.log.folder, 0)?;
-                draft.log.append(response.entries).await?;
+                draft.append(response.entries).await?;
             }
             std::future::pending().await
         };
@@ -168,32 +159,21 @@ impl Rejoin<'_> {
 
         // What the old copy reads from the archive after this, the new one can read there too.
         let needed = self.last_own_index(&history.cluster_id, &history.lineage);
-        let listing = archive
-            .list_for(history, Some(plan::Target::Newest))
-            .await?
-            .intact();
-        let base = listing
-            .bases
-            .last()
-            .context("the archive has no base yet")?;
-        let start = find_start(&archive, &listing, base).await?;
+        let listing = base::list_newest(&archive, history).await?;
+        let (id, base) = (listing.history.id, listing.bases.last());
+        let base = base.context("the archive has no base yet")?;
+        let start = base::find_start(&archive, &listing, base).await?;
         let objects = plan::chain(&listing.logs, start.index, start.term);
-        ensure!(
-            objects.last().map_or(start.index, |name| name.last.index) >= needed,
-            OLDER_COPY
-        );
+        let last = objects.last().map_or(start.index, |name| name.last.index);
+        ensure!(last >= needed, OLDER_COPY);
 
         draft.begin(start, base.manifest.bytes).await?;
-        archive
-            .get_base(listing.history.id, base, &draft.download_path())
-            .await?;
+        let path = download_path(&draft.paths);
+        archive.get_base(id, base, &path).await?;
         draft.import().await?;
         for name in objects {
-            check_disk(&draft.log.folder, 0)?;
-            draft
-                .log
-                .append(archive.get_log(listing.history.id, name).await?.entries)
-                .await?;
+            let object = archive.get_log(id, name).await?;
+            draft.append(object.entries).await?;
         }
         Ok(self.following(archived.cluster_id, base.manifest.min_lease_ttl, start))
     }
@@ -222,11 +202,9 @@ impl Rejoin<'_> {
 
 impl Draft {
     async fn begin(&self, start: Position, bytes: u64) -> anyhow::Result<()> {
-        check_room(&self.paths.folder, bytes)?;
-        info!(
-            index = start.index,
-            "downloading a base beside the member's data"
-        );
+        base::check_room(&self.paths, bytes)?;
+        let index = start.index;
+        info!(index, "downloading a base beside the member's data");
         self.log.begin_after(start).await?;
         failpoint::STANDBY_BEFORE_BASE.hit();
         Ok(())
@@ -234,10 +212,10 @@ impl Draft {
 
     /// Builds the engine from the download, and returns its last entry.
     async fn import(&self) -> anyhow::Result<u64> {
-        let (engines, path) = (self.paths.engines(), self.download_path());
+        let (engines, path) = (self.paths.engines(), download_path(&self.paths));
         let (start, turn) = (self.log.extent().start, Arc::clone(&self.turn));
         run_blocking(move || {
-            let (_turn, base) = (turn, open_base(&path, start)?);
+            let (_turn, base) = (turn, base::open_base(&path, start)?);
             engines.import(&base)?;
             fs::remove_file(path)?;
             Ok(base.last_index())
@@ -245,7 +223,8 @@ impl Draft {
         .await
     }
 
-    fn download_path(&self) -> PathBuf {
-        self.paths.snapshot_folder().join(DOWNLOAD_FILE)
+    async fn append(&self, entries: Vec<Entry>) -> anyhow::Result<()> {
+        check_disk(&self.log.folder, 0)?;
+        self.log.append(entries).await
     }
 }

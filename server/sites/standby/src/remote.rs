@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use archive::{Archive, Heartbeat, HeartbeatObject, History, Key, Keys, Location, Variables};
 use client::{Member, Members, SiteStatuses};
 use config::Site;
@@ -92,12 +92,7 @@ impl Remote {
     /// The other site's endpoints, separated by commas.
     pub fn endpoints(&self) -> Option<String> {
         let members = self.members.as_ref()?.configured().iter();
-        Some(
-            members
-                .map(|member| &member.endpoint[..])
-                .collect::<Vec<_>>()
-                .join(","),
-        )
+        Some(Vec::from_iter(members.map(|member| &member.endpoint[..])).join(","))
     }
 
     /// Asks all members of the other site for their roles. The one with the newest entry is the first.
@@ -120,15 +115,17 @@ impl Remote {
         }
     }
 
+    pub(crate) fn members(&self) -> anyhow::Result<&Members> {
+        self.members.as_ref().context("there is no --cairn-remote")
+    }
+
     pub(crate) fn has_archive(&self) -> bool {
         self.location.is_some()
     }
 
     pub(crate) async fn archive(&self) -> anyhow::Result<Archive> {
-        let location = self
-            .location
-            .as_ref()
-            .context("there is no --cairn-remote-archive")?;
+        let location = self.location.as_ref();
+        let location = location.context("there is no --cairn-remote-archive")?;
         let open = async || {
             let variables = std::env::vars_os();
             let variables: Variables = variables
@@ -178,14 +175,9 @@ impl Remote {
         let newest = histories.last().context("the archive has no backup yet")?;
         let recent = histories.iter().rev().take(MAX_COMPARED_HISTORIES);
         let mut beats = BTreeMap::new();
-        for cluster_id in recent
-            .clone()
-            .map(|history| &history.cluster_id)
-            .collect::<BTreeSet<_>>()
-        {
-            let beat =
-                within_timeout(archive.heartbeat(cluster_id, &mut HeartbeatObject::default()))
-                    .await?;
+        for cluster_id in BTreeSet::from_iter(recent.clone().map(|history| &history.cluster_id)) {
+            let object = &mut HeartbeatObject::default();
+            let beat = within_timeout(archive.heartbeat(cluster_id, object)).await?;
             beats.insert(cluster_id, beat.unwrap_or_default());
         }
 
@@ -261,9 +253,7 @@ impl Remote {
 
     /// Whether the other site's archiver has run within the last minute, by the clocks of both.
     pub(crate) async fn has_recent_heartbeat(&self) -> bool {
-        self.current_history()
-            .await
-            .is_ok_and(|(_, beat)| is_recent(beat.time))
+        matches!(self.current_history().await, Ok((_, beat)) if is_recent(beat.time))
     }
 
     /// Checks that a member that gives up its data can get a new copy. `cluster_id` is that of the last known primary.
@@ -280,18 +270,17 @@ impl Remote {
         } else {
             answers.statuses.iter().any(|(_, status)| leads(status))
         };
-        if !has_source {
-            check_no_refusal(&answers)?;
+        if has_source {
+            return Ok(());
         }
-        if !has_source && role == SiteRole::Superseded {
+        check_no_refusal(&answers)?;
+        if role == SiteRole::Superseded {
             check_no_later_copy(&answers, cluster_id)?;
         }
-        ensure!(
-            has_source,
+        bail!(
             "no primary is found at the other site, or it has no leader, so this member keeps its data. Start that site, or correct \
              --cairn-remote. If it is gone, run 'cairn standby promote --abandon {cluster_id}' here"
-        );
-        Ok(())
+        )
     }
 
     /// Checks that the older data of `own_site` would replace no primary that serves. Returns the other site's answers.

@@ -8,7 +8,6 @@ use std::{
 };
 
 use anyhow::{Context, bail, ensure};
-use client::SiteStatuses;
 use config::Config;
 use datadir::{
     DataPaths, create_private_folder, folder_of, has_data, ignore_missing,
@@ -26,7 +25,7 @@ use tracing::{info, warn};
 use wal::{Metadata, OsVfs, Wal};
 
 use crate::{
-    Remote,
+    Answer, Remote,
     check::ask_neighbours,
     log::{self, NO_IDS},
     standby::initial_cluster,
@@ -96,9 +95,8 @@ pub async fn is_empty_beside_primary(
     {
         return Ok(false);
     }
-    let ask_neighbours = async || {
-        anyhow::Ok(ask_neighbours(&peers()?, &config.site.name, &initial_cluster(config)).await)
-    };
+    let (site, members) = (&config.site.name, initial_cluster(config));
+    let ask_neighbours = async || anyhow::Ok(ask_neighbours(&peers()?, site, &members).await);
     // A member that was once added to a primary keeps that flag, also when its site has become a standby.
     if config.join {
         let neighbours = ask_neighbours().await?;
@@ -107,16 +105,9 @@ pub async fn is_empty_beside_primary(
     }
 
     let remote = Remote::new(&config.site)?;
-    let SiteStatuses {
-        statuses,
-        is_login_refused,
-        ..
-    } = remote.ask().await;
-    if is_login_refused
-        || statuses.iter().any(|(_, status)| {
-            status.role() != SiteRole::Standby && status.site != config.site.name
-        })
-    {
+    let answers = remote.ask().await;
+    let is_primary = |(_, own): &Answer| own.role() != SiteRole::Standby && own.site != *site;
+    if answers.is_login_refused || answers.statuses.iter().any(is_primary) {
         return Ok(true);
     }
 
@@ -124,7 +115,7 @@ pub async fn is_empty_beside_primary(
     let has_changed_role =
         |status: &SiteStatus| status.role() == SiteRole::Standby || own_promotion(status).is_some();
     let is_beside_data = ask_neighbours().await?.iter().any(has_changed_role);
-    Ok(is_beside_data || (statuses.is_empty() && remote.has_recent_heartbeat().await))
+    Ok(is_beside_data || (answers.statuses.is_empty() && remote.has_recent_heartbeat().await))
 }
 
 /// Completes a change of the role, and returns the role.

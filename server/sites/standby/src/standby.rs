@@ -1,7 +1,7 @@
 //! A standby's start, its tasks, and the state that they share.
 
 use std::{
-    convert::Infallible,
+    convert::{Infallible, identity},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -54,20 +54,10 @@ pub trait Host: Send + Sync {
     fn restart(&self);
 }
 
-/// Why a piece of work has ended early.
-#[derive(Debug)]
-pub(crate) enum Interruption {
-    /// The other site cannot be used now, or a user must act. The work is retried.
-    Retry(anyhow::Error),
-    /// The disk has failed.
-    Fatal(anyhow::Error),
-}
-
-impl From<anyhow::Error> for Interruption {
-    fn from(error: anyhow::Error) -> Self {
-        Self::Retry(error)
-    }
-}
+/// A failure of the disk, which ends the member. After any other error a feed is tried again.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub(crate) struct Fatal(pub anyhow::Error);
 
 /// What the tasks report.
 #[derive(Default)]
@@ -154,10 +144,8 @@ impl Standby {
         remove_draft(config)?;
         received::delete_received_in(&paths.snapshot_folder(), u64::MAX)
             .context("could not remove an interrupted download")?;
-        Ok((
-            engine,
-            Log::open(config, read_following(config)?.log_start)?,
-        ))
+        let log = Log::open(config, read_following(config)?.log_start)?;
+        Ok((engine, log))
     }
 
     /// A standby on that data. `peers` reaches the other members of its site.
@@ -225,7 +213,7 @@ impl Standby {
         };
 
         // Without a primary, the promotion of a neighbour's copy gives it the data.
-        let neighbours = ask_neighbours(&self.peers, &self.config.site.name, &self.members()).await;
+        let neighbours = self.ask_neighbours().await;
         let is_beside_copy = neighbours.iter().any(|status| has_copy_of(status, &source));
         ensure!(
             self.has_returned() && is_beside_copy && !self.is_held(),
@@ -236,18 +224,12 @@ impl Standby {
     }
 
     pub(crate) async fn replace_copy(&self, keep_data: bool) -> anyhow::Result<()> {
-        let Following {
-            members,
-            has_diverged,
-            ..
-        } = self.following();
+        let (following, mut own) = (self.following(), self.status().await?);
+        own.members = following.members;
         let rejoin = Rejoin {
             config: &self.config,
-            own: SiteStatus {
-                members,
-                ..self.status().await?
-            },
-            log: (!has_diverged).then_some(&self.log),
+            own,
+            log: (!following.has_diverged).then_some(&self.log),
             keep_data,
         };
         let restart_as = |record: &Record| {
@@ -286,6 +268,14 @@ impl Standby {
         self.restart_as(&Record::Resuming(kept.suffix))
     }
 
+    pub(crate) fn site(&self) -> &str {
+        &self.config.site.name
+    }
+
+    pub(crate) async fn ask_neighbours(&self) -> Vec<SiteStatus> {
+        ask_neighbours(&self.peers, self.site(), &self.members()).await
+    }
+
     pub(crate) fn source(&self) -> String {
         self.source.lock().clone()
     }
@@ -301,12 +291,7 @@ impl Standby {
     }
 
     pub(crate) fn delay_millis(&self) -> i64 {
-        self.config
-            .site
-            .delay
-            .as_millis()
-            .try_into()
-            .unwrap_or(i64::MAX)
+        i64::try_from(self.config.site.delay.as_millis()).unwrap_or(i64::MAX)
     }
 
     /// The time by the primary's clock, which has stamped the entries.
@@ -332,21 +317,18 @@ impl Standby {
     /// Like [`Standby::update_record`], for work that reports a failure of the disk like any other.
     pub(crate) fn remember(&self, change: impl FnOnce(&mut Following)) -> anyhow::Result<()> {
         self.update_record(change)
-            .map_err(|(Interruption::Retry(error) | Interruption::Fatal(error))| error)
+            .map_err(|error| error.downcast().map_or_else(identity, |Fatal(error)| error))
     }
 
     /// Changes the record durably.
-    pub(crate) fn update_record(
-        &self,
-        change: impl FnOnce(&mut Following),
-    ) -> Result<(), Interruption> {
+    pub(crate) fn update_record(&self, change: impl FnOnce(&mut Following)) -> anyhow::Result<()> {
         let mut guard = self.following.lock();
         let following = guard.as_mut().context("the member restarts")?;
         let mut changed = following.clone();
         change(&mut changed);
         if changed != *following {
             let record = Record::Standby(changed.clone());
-            record.write(&self.config).map_err(Interruption::Fatal)?;
+            record.write(&self.config).map_err(Fatal)?;
             self.source.lock().clone_from(&changed.source);
             self.host.set_min_lease_ttl(changed.min_lease_ttl);
             *following = changed;
@@ -356,9 +338,8 @@ impl Standby {
 
     /// Records the next role, and restarts to get it. Only the first call counts.
     pub(crate) fn restart_as(&self, record: &Record) -> anyhow::Result<()> {
-        if self.following.lock().take().is_none() {
-            bail!("the member restarts");
-        }
+        let following = self.following.lock().take();
+        ensure!(following.is_some(), "the member restarts");
         // After a failure the file may have either content, and only a start finds out which.
         let written = record.write(&self.config);
         failpoint::SITE_AFTER_RECORD.hit();
@@ -378,10 +359,8 @@ impl Standby {
 
     /// Whether a feed has shown within `limit` that the primary runs.
     pub(crate) fn has_contact(&self, limit: Duration) -> bool {
-        self.progress
-            .lock()
-            .last_contact
-            .is_some_and(|time| time.elapsed() < limit)
+        let last_contact = self.progress.lock().last_contact;
+        last_contact.is_some_and(|time| time.elapsed() < limit)
     }
 }
 

@@ -50,18 +50,12 @@ pub async fn describe(
     .await
 }
 
-/// Like [`describe`], with the digest of the same state.
+/// The digest of a state, as in a token.
 ///
 /// # Errors
 /// The engine fails.
-pub async fn describe_with_digest(
-    config: &Config,
-    cluster_id: String,
-    state: Arc<State>,
-) -> anyhow::Result<(SiteStatus, u32)> {
-    let status = describe(config, cluster_id, Arc::clone(&state)).await?;
-    let digest = run_blocking(move || Ok(state::site::digest(&state.view)?)).await?;
-    Ok((status, digest))
+pub async fn digest(state: Arc<State>) -> anyhow::Result<u32> {
+    run_blocking(move || Ok(state::site::digest(&state.view)?)).await
 }
 
 /// Describes the fence of a migration, if the state has one. A promotion drops all alarms, so it would lift it.
@@ -82,35 +76,21 @@ impl Standby {
     /// The engine fails.
     pub async fn status(&self) -> anyhow::Result<SiteStatus> {
         let state = self.host.state();
-        let has_copy = state.applied.index > 0;
-        let source = if has_copy {
-            self.source()
-        } else {
-            String::new()
-        };
-        let mut status = self.add_progress(describe(&self.config, source, state).await?);
+        let source = (state.applied.index > 0).then(|| self.source());
+        let described = describe(&self.config, source.unwrap_or_default(), state).await?;
+        let (mut status, following) = (self.add_progress(described), self.following());
         status.has_unfinished_promotion =
-            !status.token.is_empty() && self.following().is_stopped_at(&status.token);
+            !status.token.is_empty() && following.is_stopped_at(&status.token);
         status.histories = self.histories();
         if self.config.guard.is_none() {
             status.members = self.members();
         }
-        status.kept_for = self
-            .find_kept_data()
-            .map(|kept| kept.abandons)
-            .unwrap_or_default();
+        let kept_for = self.find_kept_data().map(|kept| kept.abandons);
+        status.kept_for = kept_for.unwrap_or_default();
         status.has_returned = self.has_returned();
-        let blocker = self.find_blocker();
-        status.blocks_handover = blocker.is_some();
-        status.obstacle = blocker
-            .or_else(|| self.find_obstacle(&status))
-            .unwrap_or_default();
         // The advice of a feed is wrong for a member that its own site has left behind.
-        let is_left_behind = self
-            .following()
-            .successor
-            .is_some_and(|fork| fork.site == status.site);
-        if is_left_behind && !status.problem.is_empty() {
+        let successor = following.successor;
+        if successor.is_some_and(|fork| fork.site == status.site) && !status.problem.is_empty() {
             status.problem = format!("{}. Its feed: {}", status.obstacle, status.problem);
         }
         status.needs_rejoin = Some(status.problem.contains(contract::REJOIN_ADVICE));
@@ -124,7 +104,7 @@ impl Standby {
         let current_at = progress.times.current_at(status.index);
         let since_start = self.started_at.elapsed().as_millis() as i64;
         let silence = progress.last_contact.unwrap_or(self.started_at).elapsed();
-        SiteStatus {
+        let mut status = SiteStatus {
             role: SiteRole::Standby.into(),
             feed: progress.feed.to_owned(),
             lag_entries: progress
@@ -145,7 +125,14 @@ impl Standby {
             failed_promotion: progress.failed_promotion.clone(),
             promotion_failure: progress.promotion_failure.clone(),
             ..status
-        }
+        };
+        drop(progress);
+
+        let blocker = self.find_blocker();
+        status.blocks_handover = blocker.is_some();
+        let obstacle = blocker.or_else(|| self.find_obstacle(&status));
+        status.obstacle = obstacle.unwrap_or_default();
+        status
     }
 
     /// Appends the metrics of a standby.
@@ -154,7 +141,6 @@ impl Standby {
             index: self.applied(),
             ..SiteStatus::default()
         });
-        let obstacle = self.find_blocker().or_else(|| self.find_obstacle(&status));
         let seconds = |millis: i64| millis as f64 / 1000.0;
         text.gauge(
             "cairn_standby_lag_seconds",
@@ -179,7 +165,7 @@ impl Standby {
         text.gauge(
             "cairn_standby_has_problem",
             "Whether a feed fails, or a promotion would; 'cairn standby status' shows why.",
-            f64::from(!status.problem.is_empty() || obstacle.is_some()),
+            f64::from(!status.problem.is_empty() || !status.obstacle.is_empty()),
         );
         text.gauge(
             "cairn_standby_differs",

@@ -6,7 +6,7 @@ use process::format_error;
 use proto::cairnpb::Fork;
 use succession::{
     Token,
-    agreement::{Ballot, Outcome},
+    agreement::{Ballot, Outcome, decide},
     fork::{first_revision, has_copy_of, is_same_standby, needs_kept_data},
     history,
     text::describe_newer_copy,
@@ -36,30 +36,24 @@ impl Attempt<'_> {
             self.warnings.push(mismatch.problem);
         }
         if !check.is_exclusive {
-            let warning = "the archive's store has no conditional writes: check that no other standby is promoted";
-            self.warnings.push(warning.to_owned());
+            self.warn("the archive's store has no conditional writes: check that no other standby is promoted");
         }
         Ok(check.earlier)
     }
 
     /// A full store still serves reads and deletions, which is better than a primary that is gone.
     pub(super) async fn check_room(&mut self, is_forced: bool) -> anyhow::Result<()> {
-        let full = self
-            .reserved
-            .iter()
-            .find_map(|(member, report)| Some((&member.name, report.refusal.as_ref()?)));
-        if let Some((name, refusal)) = full {
-            let problem =
-                format!("the new cluster accepts no writes because of member {name}: {refusal}");
+        let full = self.reports().find_map(|report| {
+            let (name, refusal) = (&report.status.member, report.refusal.as_ref()?);
+            Some(format!(
+                "the new cluster accepts no writes because of member {name}: {refusal}"
+            ))
+        });
+        if let Some(problem) = full {
             ensure!(is_forced, problem);
             let primary = self.standby.ask_primary().await;
-            ensure!(
-                !primary.iter().any(|(_, status)| status.has_leader),
-                problem
-            );
-            if !self.warnings.contains(&problem) {
-                self.warnings.push(problem);
-            }
+            ensure!(primary.iter().all(|(_, own)| !own.has_leader), problem);
+            self.warn(problem);
         }
         Ok(())
     }
@@ -67,11 +61,7 @@ impl Attempt<'_> {
     /// After `cairn migrate back`, etcd is the successor.
     pub(super) fn check_migration_fence(&self) -> anyhow::Result<()> {
         ensure!(
-            self.ignores_successors
-                || !self
-                    .reserved
-                    .iter()
-                    .any(|(_, report)| report.has_migration_fence),
+            self.ignores_successors || !self.reports().any(|report| report.has_migration_fence),
             "a migration has fenced the primary, so etcd may have replaced it. 'cairn migrate abort' lifts that fence. If \
              the primary is gone, and you know that no etcd serves in its place, add --without-claim"
         );
@@ -80,35 +70,34 @@ impl Attempt<'_> {
 
     /// Members may have returned long ago, in an attempt that failed. Newer data may have come back since.
     pub(super) async fn check_return(&self) -> anyhow::Result<()> {
-        let site = self.reserved.iter().map(|(_, report)| &report.status);
-        if !site.clone().any(|status| status.has_returned) {
+        if !self.statuses().any(|status| status.has_returned) {
             return Ok(());
         }
-        for status in site.clone() {
+        for status in self.statuses() {
             let member = &status.member;
             ensure!(
                 !has_copy_of(status, &self.source),
                 describe_newer_copy(member)
             );
             ensure!(
-                !needs_kept_data(status, site.clone(), &self.source),
+                !needs_kept_data(status, self.statuses(), &self.source),
                 "member {member} has set data aside that may be newer. Give the endpoints of all members"
             );
         }
-        let own_site = &self.standby.config.site.name;
+        let own_site = self.standby.site();
         self.standby.remote.check_gone(own_site).await.map(drop)
     }
 
     pub(super) fn check_histories(&self) -> anyhow::Result<()> {
-        for (member, Report { status, .. }) in &self.reserved {
+        for status in self.statuses() {
             // The newest copy is chosen by its index, which means nothing in another log.
-            for (_, Report { status: newer, .. }) in &self.reserved {
+            for newer in self.statuses() {
                 ensure!(
                     newer.index < status.index
                         || history::continues(&newer.histories, &status.histories, status.index)
                             != Some(false),
                     "the members {} and {} have copied different histories. Name those with the right data in --members",
-                    member.name,
+                    status.member,
                     newer.member
                 );
             }
@@ -138,27 +127,18 @@ impl Attempt<'_> {
 
     /// Whether a fork is that of an interrupted attempt: its members that are not here could form no quorum.
     fn has_never_served(&self, fork: &Fork) -> bool {
-        let mut here = self
-            .reserved
-            .iter()
-            .filter(|(member, _)| fork.members.contains(member));
-        self.decide(&fork.members, |_| Ballot::Against) == Some(Outcome::Aborted)
-            && here.any(|(_, report)| {
-                report.status.has_unfinished_promotion
-                    || report
-                        .record
-                        .as_ref()
-                        .is_none_or(|record| record.was_stopped)
+        let report_of = |member| self.reserved.iter().find(|(own, _)| own == member);
+        let reports = fork.members.iter().map(report_of);
+        let ballots = (reports.clone()).map(|own| own.map_or(Ballot::Open, |_| Ballot::Against));
+        decide(ballots) == Some(Outcome::Aborted)
+            && reports.flatten().any(|(_, Report { status, record, .. })| {
+                status.has_unfinished_promotion || record.as_ref().is_none_or(|own| own.was_stopped)
             })
     }
 
     /// To look for a token, a delayed member applies all that waits. It cannot take that back.
     pub(super) async fn check_token_before_delay_ends(&self, token: &str) -> anyhow::Result<()> {
-        if self
-            .reserved
-            .iter()
-            .any(|(_, report)| report.status.delay_millis > 0)
-        {
+        if self.statuses().any(|status| status.delay_millis > 0) {
             let primary = self.standby.ask_primary().await;
             ensure!(
                 primary.is_empty() || primary.iter().any(|(_, status)| status.token == token),
@@ -181,10 +161,8 @@ impl Attempt<'_> {
 
     /// The highest revision that another history is known to have reached, or 0 if that is not above `revision`.
     pub(super) fn used_revision_above(&self, revision: i64) -> anyhow::Result<i64> {
-        let used = self
-            .records()
-            .map(|record| record.used_revision)
-            .fold(self.used_revision, i64::max);
+        let recorded = self.records().map(|record| record.used_revision);
+        let used = recorded.fold(self.used_revision, i64::max);
         if used <= revision {
             return Ok(0);
         }
@@ -196,7 +174,7 @@ impl Attempt<'_> {
     }
 
     fn records(&self) -> impl Iterator<Item = &Following> {
-        self.reserved.iter().flat_map(|(_, report)| &report.record)
+        self.reports().flat_map(|report| &report.record)
     }
 }
 
