@@ -39,6 +39,8 @@ const OPTIONS_AS_TEXT: &str = "uncache_aggressiveness=300;\
 /// The block size of the families that are read in long scans. A list of 1000 keys crosses a quarter as many blocks as
 /// with RocksDB's 4 KiB, and each block costs a search and a cache lookup.
 const SCANNED_BLOCK_BYTES: usize = 16 << 10;
+/// In the index of family `hist`, one key in so many is stored whole, and the others as their differences.
+const HISTORY_INDEX_RESTART_INTERVAL: i32 = 16;
 /// One flush and two merges. The second merge runs only when files pile up, so a long one does not hold up all
 /// families.
 const BACKGROUND_JOBS: i32 = 3;
@@ -144,6 +146,10 @@ fn family_options(family: Family, cache: &Cache) -> rocksdb::Options {
 
     if matches!(family, Family::Current | Family::Key) {
         table.set_block_size(SCANNED_BLOCK_BYTES);
+    }
+    if family == Family::History {
+        // Versions of a long key fill a block each. With RocksDB's 1, the pinned index would repeat the key for each.
+        table.set_index_block_restart_interval(HISTORY_INDEX_RESTART_INTERVAL);
     }
     if family == Family::Current {
         // Every put looks up whether its key exists.
