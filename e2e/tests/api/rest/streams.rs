@@ -3,7 +3,14 @@
 use e2e::{Kind, Server, process::Memory};
 use futures::{SinkExt, StreamExt};
 use serde_json::Value;
-use tokio_tungstenite::tungstenite::{Message, client::IntoClientRequest};
+use tokio_tungstenite::tungstenite::{
+    Message,
+    client::IntoClientRequest,
+    protocol::frame::{
+        Frame,
+        coding::{Data, OpCode},
+    },
+};
 
 use super::{
     ServerPair, eventually,
@@ -266,6 +273,31 @@ async fn idle_websockets_take_little_memory() {
     }
     let each = memory.now().saturating_sub(before) / SOCKETS;
     assert!(each < MAX_BYTES_EACH, "{each} bytes for each websocket");
+}
+
+#[tokio::test]
+async fn unfinished_websocket_messages_stay_within_the_budget() {
+    const SOCKETS: usize = 200;
+    const MIB: usize = 1 << 20;
+    let folder = tempfile::tempdir().unwrap();
+    let flags = ["--cairn-client-memory-bytes=67108864"];
+    let server = Server::start(Kind::Cairn, folder.path(), &flags);
+    let memory = Memory::of(server.pid());
+    let before = memory.now();
+
+    let mut sockets = Vec::new();
+    for _ in 0..SOCKETS {
+        let mut socket = open_socket(port(&server), "/v3/watch").await;
+        let is_last = false;
+        let part = Frame::message(vec![b' '; MIB], OpCode::Data(Data::Text), is_last);
+        // The member may close the socket. Otherwise its pong shows that it has read the part.
+        let _ = socket.send(Message::Frame(part)).await;
+        let _ = socket.send(Message::Ping("".into())).await;
+        socket.next().await;
+        sockets.push(socket);
+    }
+    let growth = (memory.peak() - before) / MIB;
+    assert!(growth < SOCKETS / 2, "{growth} MiB");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Streams other than watches whose client reads nothing.
+//! Streams that stay open: those whose client reads nothing, and those with large requests.
 
 use e2e::{
     Kind, Server,
@@ -6,9 +6,14 @@ use e2e::{
     process::Memory,
 };
 use proto::{
-    etcdserverpb::{RangeRequest, kv_client::KvClient},
+    etcdserverpb::{
+        RangeRequest, WatchCreateRequest, WatchRequest, kv_client::KvClient,
+        watch_client::WatchClient, watch_request::RequestUnion,
+    },
+    health::{HealthCheckRequest, health_client::HealthClient},
     v3electionpb::LeaderRequest,
 };
+use tokio_stream::{StreamExt, once, pending};
 
 use super::{
     FILL_TIME, MIB, RANGE_STREAM, ZERO_WINDOW, client_stream_id,
@@ -64,4 +69,44 @@ async fn unread_observers_and_range_streams_stay_within_the_budget() {
     // Each of the two kinds of streams alone would take over 350 MiB.
     let growth = (memory.peak() - idle_bytes) / MIB;
     assert!(growth < 250, "{growth} MiB");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn open_streams_keep_no_large_requests_beyond_the_budget() {
+    const STREAMS: usize = 300;
+    let folder = tempfile::tempdir().unwrap();
+    let flags = ["--cairn-client-memory-bytes=67108864"];
+    let server = Server::start(Kind::Cairn, folder.path(), &flags);
+    let memory = Memory::of(server.pid());
+    let idle_bytes = memory.now();
+
+    let channel = channel(server.url());
+    let (mut health_streams, mut watch_streams, mut refusals) = (Vec::new(), Vec::new(), 0);
+    let mut health = HealthClient::new(channel.clone());
+    for _ in 0..STREAMS {
+        let service = "s".repeat(MIB);
+        health_streams.push(health.watch(HealthCheckRequest { service }).await.unwrap());
+    }
+    for _ in 0..STREAMS {
+        // The watcher is refused for its revision, so only the stream could keep the request.
+        let request_union = Some(RequestUnion::CreateRequest(WatchCreateRequest {
+            key: vec![b'k'; MIB].into(),
+            start_revision: -1,
+            ..WatchCreateRequest::default()
+        }));
+        let requests = once(WatchRequest { request_union }).chain(pending());
+        let opened = WatchClient::new(channel.clone()).watch(requests).await;
+        let mut responses = opened.unwrap().into_inner();
+        if let Err(status) = responses.message().await {
+            assert_eq!(status.message(), "etcdserver: too many requests");
+            refusals += 1;
+        }
+        watch_streams.push(responses);
+    }
+    // Each of the two kinds of streams alone would take 300 MiB.
+    let growth = (memory.peak() - idle_bytes) / MIB;
+    assert!(
+        growth < 200 && refusals < STREAMS,
+        "{growth} MiB, {refusals} refusals"
+    );
 }

@@ -23,8 +23,8 @@ pub(crate) struct HealthService<B> {
 }
 
 impl<B: AuthBackend> HealthService<B> {
-    fn serving_status(&self, service: &str) -> ServingStatus {
-        if !service.is_empty() {
+    fn serving_status(&self, is_whole_server: bool) -> ServingStatus {
+        if !is_whole_server {
             ServingStatus::ServiceUnknown
         } else if self.backend.is_serving() {
             ServingStatus::Serving
@@ -48,7 +48,7 @@ impl<B: AuthBackend> Health for HealthService<B> {
     ) -> Result<Response<HealthCheckResponse>, Status> {
         let method = const { index_of(SERVICE, "Check") };
         gate::check(&self.backend, method, &request).await?;
-        match self.serving_status(&request.get_ref().service) {
+        match self.serving_status(request.get_ref().service.is_empty()) {
             ServingStatus::ServiceUnknown => Err(Status::not_found("unknown service")),
             status => Ok(Response::new(health_response(status))),
         }
@@ -60,8 +60,9 @@ impl<B: AuthBackend> Health for HealthService<B> {
     ) -> Result<Response<HealthListResponse>, Status> {
         let method = const { index_of(SERVICE, "List") };
         gate::check(&self.backend, method, &request).await?;
-        // The empty service name stands for the whole server.
-        let statuses = HashMap::from([(String::new(), health_response(self.serving_status("")))]);
+        let is_whole_server = true;
+        let status = health_response(self.serving_status(is_whole_server));
+        let statuses = HashMap::from([(String::new(), status)]);
         Ok(Response::new(HealthListResponse { statuses }))
     }
 
@@ -75,7 +76,8 @@ impl<B: AuthBackend> Health for HealthService<B> {
         gate::check(&self.backend, method, &request).await?;
         let raft_leader_monitor = RaftLeaderMonitor::new(&self.backend, request.metadata());
         let spawner = Spawner::of(&request);
-        let service = request.into_inner().service;
+        // The name may be as long as a request, so the stream does not keep it.
+        let is_whole_server = request.into_inner().service.is_empty();
         let health = Self {
             backend: self.backend.clone(),
         };
@@ -84,7 +86,7 @@ impl<B: AuthBackend> Health for HealthService<B> {
             let send_changes = async {
                 let mut last_sent = None;
                 loop {
-                    let status = health.serving_status(&service);
+                    let status = health.serving_status(is_whole_server);
                     if last_sent != Some(status)
                         && sender.send(Ok(health_response(status))).await.is_err()
                     {

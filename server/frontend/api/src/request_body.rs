@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use budget::{ArrivingRequest, Exhausted};
+use budget::{ArrivingRequest, Exhausted, MIN_COUNTED_BYTES};
 use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use state::Error;
@@ -51,19 +51,20 @@ impl RequestBody {
         }
     }
 
-    /// Counts a chunk's messages for the metrics, and charges an unfinished message to the memory budget.
+    /// Counts a chunk's messages for the metrics, and charges their buffer to the memory budget.
     fn count_chunk(&mut self, chunk: &[u8]) -> Result<(), Status> {
         let (started_messages, bytes) = self.message_scanner.feed(chunk);
         self.meter
             .count_received(self.method_index, started_messages, bytes);
         if !self.message_scanner.is_within_message() {
+            // Even a large message can arrive in one chunk.
+            if self.message_scanner.take_may_be_large() || chunk.len() >= MIN_COUNTED_BYTES {
+                self.budget_charge
+                    .add(chunk.len())
+                    .map_err(too_many_requests)?;
+            }
             self.finish_message();
-            // Even a large message can arrive in one chunk. Adding 0 bytes only checks that the budget is not used up.
-            return if self.message_scanner.take_may_be_large() {
-                self.budget_charge.add(0).map_err(too_many_requests)
-            } else {
-                Ok(())
-            };
+            return Ok(());
         }
         if started_messages > 0 {
             self.finish_message();
@@ -75,7 +76,6 @@ impl RequestBody {
             .map_err(too_many_requests)
     }
 
-    /// Stops counting the current message.
     fn finish_message(&mut self) {
         self.budget_charge.finish();
         self.message_timeout = None;
@@ -95,6 +95,9 @@ impl HttpBody for RequestBody {
             Poll::Ready(Some(Ok(frame))) => frame
                 .data_ref()
                 .map_or(Ok(()), |data| self.count_chunk(data)),
+            Poll::Ready(Some(Err(error))) if Exhausted::has_caused(error) => {
+                Err(too_many_requests(Exhausted))
+            }
             Poll::Pending => match self
                 .message_timeout
                 .as_mut()

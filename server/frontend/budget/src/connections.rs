@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::{Budget, Exhausted, Held};
+use crate::{ArrivingRequest, Budget, Exhausted, Held};
 
 /// While memory is short, a client is disconnected if it reads less than [`MIN_READ_BYTES`] in this time.
 const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -81,6 +81,8 @@ pub struct Connection {
     /// Bytes that the client has read.
     read_bytes: AtomicUsize,
     must_close: CancellationToken,
+    /// Set once it is a websocket, whose library collects each message before any call sees it.
+    pub(crate) arriving_message: Mutex<Option<ArrivingRequest>>,
 }
 
 /// Counts a call as open until it is dropped.
@@ -114,6 +116,7 @@ impl Budget {
             times_caught_up: AtomicUsize::new(0),
             read_bytes: AtomicUsize::new(0),
             must_close: CancellationToken::new(),
+            arriving_message: Mutex::default(),
         });
         let mut all = self.pools.connections.all.lock();
         // Remove closed connections only before the vector would grow, which keeps the average cost low.

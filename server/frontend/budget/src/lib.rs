@@ -37,7 +37,7 @@ mod requests;
 mod responses;
 mod run_queues;
 
-use std::sync::Arc;
+use std::{error::Error, sync::Arc};
 
 use self::{connections::Connections, pool::Pool, run_queues::RunQueues};
 pub use self::{
@@ -75,6 +75,13 @@ const MIN_LARGE_READS: usize = 2;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the memory for requests is used up")]
 pub struct Exhausted;
+
+impl Exhausted {
+    /// Whether it is the cause of an error, such as that of a request's body.
+    pub fn has_caused(error: &(dyn Error + 'static)) -> bool {
+        std::iter::successors(Some(error), |&error| error.source()).any(<dyn Error>::is::<Self>)
+    }
+}
 
 /// The budget of a server for its clients. Clones share it.
 #[derive(Clone, Debug)]

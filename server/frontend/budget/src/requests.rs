@@ -7,9 +7,13 @@ const OPERATION_BYTES: usize = 512;
 /// A transaction with fewer comparisons and operations is not counted for them.
 pub const MIN_COUNTED_OPERATIONS: usize = MIN_COUNTED_BYTES / OPERATION_BYTES;
 
-/// Counts the bytes of a request that have arrived so far.
+/// Counts the buffer in which the requests of one stream arrive. It grows with the longest, and never shrinks.
 #[derive(Debug)]
-pub struct ArrivingRequest(Held);
+pub struct ArrivingRequest {
+    buffer: Held,
+    /// What has arrived of the current request.
+    bytes: usize,
+}
 
 /// Counts the bytes of a request whose caller waits for other callers.
 #[derive(Debug)]
@@ -20,7 +24,8 @@ pub struct BlockedRequest {
 impl Budget {
     /// Begins to count the requests that arrive on one stream.
     pub fn begin_request(&self, client: Client) -> ArrivingRequest {
-        ArrivingRequest(self.pools.requests.hold(client, 0))
+        let buffer = self.pools.requests.hold(client, 0);
+        ArrivingRequest { buffer, bytes: 0 }
     }
 
     /// Counts a request that waits to be executed, if it is large.
@@ -66,6 +71,31 @@ impl Connection {
     pub fn begin_request(&self) -> ArrivingRequest {
         self.budget.begin_request(self.client())
     }
+
+    /// Marks the start of a websocket's next message.
+    pub fn begin_message(&self) {
+        let mut message = self.arriving_message.lock();
+        message.get_or_insert_with(|| self.begin_request()).finish();
+    }
+
+    /// Counts bytes that were read from the socket, if it is a websocket.
+    ///
+    /// # Errors
+    /// The client's memory for requests is used up.
+    pub fn add_to_message(&self, bytes: usize) -> Result<(), Exhausted> {
+        let mut message = self.arriving_message.lock();
+        message.as_mut().map_or(Ok(()), |own| own.add(bytes))
+    }
+
+    /// Counts bytes that have arrived and that no handler has read yet, if they are many.
+    ///
+    /// # Errors
+    /// The client's memory for requests is used up.
+    pub fn hold_unread(&self, bytes: usize) -> Result<Option<Held>, Exhausted> {
+        let take = || self.budget.pools.requests.try_take(self.client(), bytes);
+        let held = (bytes >= MIN_COUNTED_BYTES).then(take);
+        held.map(|held| held.ok_or(Exhausted)).transpose()
+    }
 }
 
 impl ArrivingRequest {
@@ -74,15 +104,18 @@ impl ArrivingRequest {
     /// # Errors
     /// The client's memory for requests was already used up before these bytes.
     pub fn add(&mut self, bytes: usize) -> Result<(), Exhausted> {
-        let Self(held) = self;
-        let is_admitted = held.may_grow();
-        held.resize(held.amount() + bytes);
+        let is_admitted = self.buffer.may_grow();
+        self.bytes += bytes;
+        self.buffer.resize(self.buffer.amount().max(self.bytes));
         is_admitted.then_some(()).ok_or(Exhausted)
     }
 
-    /// Stops counting the current request.
+    /// Ends the current request. A large buffer counts until the stream ends.
     pub fn finish(&mut self) {
-        self.0.resize(0);
+        self.bytes = 0;
+        if self.buffer.amount() < MIN_COUNTED_BYTES {
+            self.buffer.resize(0);
+        }
     }
 }
 
@@ -104,9 +137,12 @@ mod tests {
         let held = budget.hold_request(ann, 1 << 20);
         assert_eq!(budget.begin_request(ann).add(1), Err(Exhausted));
         assert_eq!(budget.begin_request(bob).add(1), Ok(()));
+        // The next request of the stream fits in its buffer, which counts until the stream ends.
+        drop(held);
         arriving.finish();
-        assert_eq!(budget.begin_request(ann).add(1), Ok(()));
-        drop((arriving, held));
+        arriving.add(1 << 20).unwrap();
+        assert_eq!(budget.pools.requests.held_by(ann), 8 << 20);
+        drop(arriving);
         assert_eq!(budget.pools.requests.held_by(ann), 0);
     }
 

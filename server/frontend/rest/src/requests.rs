@@ -6,7 +6,7 @@ use std::{
 };
 
 use axum::body::Body;
-use budget::ArrivingRequest;
+use budget::{ArrivingRequest, Exhausted};
 use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame};
 use prost_reflect::MessageDescriptor;
@@ -47,6 +47,9 @@ impl Values {
                         }
                         self.splitter.push(data);
                     }
+                }
+                Some(Err(error)) if Exhausted::has_caused(&error) => {
+                    return Poll::Ready(Err(Error::Refused));
                 }
                 // The client disconnected, or its body is truncated.
                 Some(Err(_)) => {

@@ -116,10 +116,10 @@ async fn proxy(gateway: Gateway, call: Request<()>, socket: WebSocket) {
     // The body lasts as long as the socket, so the call must not wait for its end.
     let discard_trailing_bytes = false;
     tokio::select! {
-        () = forward_requests(from_client, line_sender) => {}
+        () = forward_requests(from_client, connection.as_deref(), line_sender) => {}
         () = async {
             let response = gateway.call(call.map(|()| body), discard_trailing_bytes).await;
-            forward_responses(response.into_body(), connection, &mut to_client).await;
+            forward_responses(response.into_body(), connection.clone(), &mut to_client).await;
         } => {}
     }
     // Closing fails if the client has already disconnected.
@@ -129,9 +129,14 @@ async fn proxy(gateway: Gateway, call: Request<()>, socket: WebSocket) {
 /// Passes each message of the client to the call as a line, until the client closes the socket.
 async fn forward_requests(
     mut from_client: SplitStream<WebSocket>,
+    connection: Option<&Connection>,
     line_sender: mpsc::Sender<Bytes>,
 ) {
-    while let Some(Ok(message)) = from_client.next().await {
+    let mut next_message = async || {
+        connection.inspect(|connection| connection.begin_message());
+        from_client.next().await?.ok()
+    };
+    while let Some(message) = next_message().await {
         let payload = match message {
             Message::Text(text) => Bytes::from(text),
             Message::Binary(bytes) => bytes,
@@ -146,7 +151,7 @@ async fn forward_requests(
         }
     }
     // Discard further messages, but keep reading to notice when the client closes.
-    while let Some(Ok(message)) = from_client.next().await {
+    while let Some(message) = next_message().await {
         if matches!(message, Message::Close(_)) {
             return;
         }

@@ -35,4 +35,4 @@ pub use driver::{Aborted, RequestBody, serve};
 pub use frame::{ErrorCode, PREFACE, ProtocolError};
 pub use head::Head;
 pub use output::Output;
-pub use service::{HotCall, HotReply, MAX_HOT_BYTES, Reservation, Service};
+pub use service::{CountedRequest, HotCall, HotReply, MAX_HOT_BYTES, Reservation, Service};

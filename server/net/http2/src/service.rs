@@ -1,12 +1,12 @@
 //! What a connection needs from the application.
 
-use std::{pin::Pin, sync::Arc};
+use std::{fmt::Debug, pin::Pin, sync::Arc};
 
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
 use tokio::task::JoinHandle;
 
-use crate::{Head, RequestBody};
+use crate::{Aborted, Head, RequestBody};
 
 /// Maximum size of the body of a hot call: a small unary gRPC call that is answered from its raw headers and bytes.
 pub const MAX_HOT_BYTES: usize = 16 << 10;
@@ -17,6 +17,9 @@ pub type HotReply = Result<[Bytes; 3], Box<HeaderMap>>;
 
 /// A hot call in progress. It is dropped if the client cancels it.
 pub type HotCall = Pin<Box<dyn Future<Output = HotReply> + Send>>;
+
+/// Counts bytes of a request until it is dropped.
+pub type CountedRequest = Box<dyn Debug + Send + Sync>;
 
 /// Answers the requests of one connection.
 pub trait Service {
@@ -46,6 +49,14 @@ pub trait Service {
         call: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
         tokio::spawn(call)
+    }
+
+    /// Counts the bytes of a request that its handler has not read yet. Returns `None` if they are not counted.
+    ///
+    /// # Errors
+    /// The client holds too much. The body then fails with this error.
+    fn count_request(&self, _bytes: usize) -> Result<Option<CountedRequest>, Aborted> {
+        Ok(None)
     }
 
     /// Counts a chunk of a response against the application's memory budget. Returns `None` if it is not counted.

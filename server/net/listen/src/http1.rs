@@ -49,6 +49,7 @@ pub(super) async fn serve(
             .budget_account
             .as_ref()
             .map(|account| Box::pin(account.must_close().clone().cancelled_owned())),
+        budget_account: service.budget_account.clone(),
         _permit: permit,
     };
     let hyper_service = service_fn(|request: Request<Incoming>| {
@@ -147,6 +148,7 @@ struct ActivityTrackingStream {
     activity: Arc<Activity>,
     /// A websocket outlives the connection's task. So the stream itself ends when it must, and holds its place.
     must_close: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
+    budget_account: Option<Arc<Connection>>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -168,8 +170,12 @@ impl AsyncRead for ActivityTrackingStream {
             let length = self.first_bytes.len().min(buf.remaining());
             buf.put_slice(&self.first_bytes.split_to(length));
         }
-        if buf.filled().len() > filled_before {
+        let bytes = buf.filled().len() - filled_before;
+        if bytes > 0 {
             self.activity.record_input();
+            if let Some(account) = &self.budget_account {
+                account.add_to_message(bytes).map_err(io::Error::other)?;
+            }
         }
         Poll::Ready(Ok(()))
     }

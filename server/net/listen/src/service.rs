@@ -6,11 +6,12 @@ use api::{
     CommonName, HotCalls, Origin, OverTls, Remote,
     eviction::{Eviction, Visit},
 };
-use axum::{Router, body::Body};
-use budget::{Budget, Connection, UnreadResponse};
+use axum::{BoxError, Router, body::Body};
+use budget::{Budget, Connection, Exhausted, UnreadResponse};
 use bytes::Bytes;
 use http::{Extensions, HeaderMap, Request, Response};
-use http2::{Head, HotCall, RequestBody, Reservation};
+use http_body_util::BodyExt;
+use http2::{Aborted, CountedRequest, Head, HotCall, RequestBody, Reservation};
 use spans::LocalAddress;
 use tokio::task::JoinHandle;
 use tower::ServiceExt;
@@ -113,7 +114,11 @@ impl http2::Service for Service {
         &self,
         request: Request<RequestBody>,
     ) -> impl Future<Output = Response<Body>> + Send + 'static {
-        self.route(request.map(Body::new))
+        let explain = |error| match error {
+            Aborted::Refused => BoxError::from(Exhausted),
+            Aborted::Canceled => error.into(),
+        };
+        self.route(request.map(|body| Body::new(body.map_err(explain))))
     }
 
     fn spawn<T: Send + 'static>(
@@ -121,6 +126,16 @@ impl http2::Service for Service {
         call: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
         tokio::spawn(budget::scheduled(self.budget_account.clone(), call))
+    }
+
+    fn count_request(&self, bytes: usize) -> Result<Option<CountedRequest>, Aborted> {
+        let Some(connection) = &self.budget_account else {
+            return Ok(None);
+        };
+        let held = connection
+            .hold_unread(bytes)
+            .map_err(|_| Aborted::Refused)?;
+        Ok(held.map(|held| Box::new(held) as CountedRequest))
     }
 
     fn count_response(&self, bytes: usize) -> Option<Arc<dyn Reservation>> {

@@ -11,11 +11,18 @@ use http_body::{Body, Frame};
 use parking_lot::Mutex;
 
 use super::signals::Signals;
+use crate::{CountedRequest, Service};
 
-/// The error of a body whose stream or connection ended before it did.
+/// Why a body has ended early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the client canceled the request or closed the connection")]
-pub struct Aborted;
+pub enum Aborted {
+    /// Its stream or connection has ended.
+    #[error("the client canceled the request or closed the connection")]
+    Canceled,
+    /// [`Service::count_request`] has refused its bytes.
+    #[error("the server has no memory for the request")]
+    Refused,
+}
 
 /// The body of a request. Reading it reopens the client's windows.
 #[derive(Debug)]
@@ -34,10 +41,28 @@ pub(super) struct BodySender(Arc<Mutex<Pipe>>);
 struct Pipe {
     /// All unread frames in one buffer, so that tiny ones cost no more than their bytes.
     unread: Vec<u8>,
+    /// Counts them for their client. A busy server reads thousands of sockets before it runs their handlers.
+    counted: Option<CountedRequest>,
     /// How the body ended; `None` while it is open.
     end: Option<Result<(), Aborted>>,
     reader_waker: Option<Waker>,
     is_reader_dropped: bool,
+}
+
+impl Pipe {
+    fn count(&mut self, service: &impl Service) {
+        self.counted = None;
+        match service.count_request(self.unread.len()) {
+            Ok(counted) => self.counted = counted,
+            Err(refusal) => self.abort(refusal),
+        }
+    }
+
+    /// An aborted request is not served, so its data is freed at once.
+    fn abort(&mut self, reason: Aborted) {
+        (self.unread, self.counted) = (Vec::new(), None);
+        self.end = Some(Err(reason));
+    }
 }
 
 /// Creates a body that begins with `unread`.
@@ -45,11 +70,14 @@ pub(super) fn open(
     stream_id: u32,
     unread: Vec<u8>,
     signals: &Arc<Signals>,
+    service: &impl Service,
 ) -> (BodySender, RequestBody) {
-    let pipe = Arc::new(Mutex::new(Pipe {
+    let mut pipe = Pipe {
         unread,
         ..Pipe::default()
-    }));
+    };
+    pipe.count(service);
+    let pipe = Arc::new(Mutex::new(pipe));
     let body = RequestBody {
         stream_id,
         pipe: Arc::clone(&pipe),
@@ -59,12 +87,17 @@ pub(super) fn open(
 }
 
 impl BodySender {
-    pub fn push(&self, data: &[u8]) {
-        self.update_and_wake_reader(|pipe| pipe.unread.extend_from_slice(data));
+    pub fn push(&self, data: &[u8], service: &impl Service) {
+        self.update_and_wake_reader(|pipe| {
+            if pipe.end.is_none() {
+                pipe.unread.extend_from_slice(data);
+                pipe.count(service);
+            }
+        });
     }
 
     pub fn finish(self) {
-        self.update_and_wake_reader(|pipe| pipe.end = Some(Ok(())));
+        self.update_and_wake_reader(|pipe| _ = pipe.end.get_or_insert(Ok(())));
     }
 
     pub fn is_reader_dropped(&self) -> bool {
@@ -86,9 +119,7 @@ impl Drop for BodySender {
     fn drop(&mut self) {
         self.update_and_wake_reader(|pipe| {
             if pipe.end.is_none() {
-                // An aborted request is not served, so free its data at once.
-                pipe.unread = Vec::new();
-                pipe.end = Some(Err(Aborted));
+                pipe.abort(Aborted::Canceled);
             }
         });
     }
@@ -105,6 +136,7 @@ impl Body for RequestBody {
         let mut pipe = self.pipe.lock();
         if !pipe.unread.is_empty() {
             let data = std::mem::take(&mut pipe.unread);
+            pipe.counted = None;
             drop(pipe);
             self.signals.report_consumed(self.stream_id, data.len());
             return Poll::Ready(Some(Ok(Frame::data(data.into()))));
@@ -129,7 +161,7 @@ impl Drop for RequestBody {
     fn drop(&mut self) {
         let mut pipe = self.pipe.lock();
         pipe.is_reader_dropped = true;
-        let is_open = pipe.end.is_none();
+        let is_open = matches!(pipe.end, None | Some(Err(Aborted::Refused)));
         drop(pipe);
         // Wake the connection's task, so that it discards the rest of the request.
         if is_open {

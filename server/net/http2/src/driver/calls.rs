@@ -127,7 +127,7 @@ impl<S: Service> Calls<S> {
                 } else if let Some(call) = self.running.get(&id)
                     && let Some(body_sender) = &call.body_sender
                 {
-                    body_sender.push(data);
+                    body_sender.push(data, &self.service);
                 }
             }
             Event::End => {
@@ -286,7 +286,7 @@ impl<S: Service> Calls<S> {
 
     /// Starts a request in a task of its own, with a streamed body.
     fn start_handler(&mut self, id: u32, request: ArrivingRequest, connection: &mut Connection) {
-        let (sender, body) = body::open(id, request.body, &self.signals);
+        let (sender, body) = body::open(id, request.body, &self.signals, &self.service);
         let sender = if request.is_body_complete {
             sender.finish();
             None

@@ -16,12 +16,15 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::*;
-use crate::{Head, HotCall, MAX_HOT_BYTES, PREFACE, Reservation};
+use crate::{CountedRequest, Head, HotCall, MAX_HOT_BYTES, PREFACE, Reservation};
 
 type BoxedBody = UnsyncBoxBody<Bytes, Aborted>;
 
 /// The capacity of a pipe between client and server that does not slow down small calls.
 const LARGE_PIPE_BYTES: usize = 1 << 20;
+
+/// The service refuses a request with exactly so many bytes that its handler has not read.
+const REFUSED_BYTES: usize = 1_500_001;
 
 /// Echoes bodies. A hot call puts its response between `<` and `>`, so that tests can see how it was served. Each
 /// running call holds a clone of the `Arc`, so its reference count shows how many are running.
@@ -66,11 +69,18 @@ impl Service for Echo {
             let _counted_until_dropped = call_counter;
             match request.uri().path() {
                 "/slow" => sleep(Duration::from_secs(3600)).await,
+                "/late" => sleep(Duration::from_secs(1)).await,
                 "/panic" => panic!("as the test expects"),
                 _ => {}
             }
             Response::new(request.into_body().boxed_unsync())
         }
+    }
+
+    fn count_request(&self, bytes: usize) -> Result<Option<CountedRequest>, Aborted> {
+        (bytes != REFUSED_BYTES)
+            .then_some(None)
+            .ok_or(Aborted::Refused)
     }
 
     fn count_response(&self, _: usize) -> Option<Arc<dyn Reservation>> {
@@ -246,6 +256,19 @@ async fn canceled_or_panicked_call_ends_only_its_stream() {
         fetch_echo(client, "/other", full_body("x")).await.unwrap(),
         "x"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn refused_request_fails_alone_and_frees_its_window() {
+    let (_server, client) = connect(LARGE_PIPE_BYTES).await;
+    // Together they exceed the window of the connection.
+    for _ in 0..12 {
+        let large = full_body(vec![0; REFUSED_BYTES]);
+        assert!(fetch_echo(client.clone(), "/late", large).await.is_err());
+    }
+    let smaller = full_body(vec![0; REFUSED_BYTES - 1]);
+    let echo = fetch_echo(client, "/late", smaller).await.unwrap();
+    assert_eq!(echo.len(), REFUSED_BYTES - 1);
 }
 
 #[tokio::test(start_paused = true)]
