@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use anyhow::anyhow;
 use archive::{Archive, Heartbeat, HeartbeatObject, KeysHash};
 use client::{Member, Members, describe_status};
 use process::format_error;
@@ -15,6 +16,7 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep},
 };
+use tonic::Status;
 use tracing::warn;
 
 use super::{history::update_lineage, now};
@@ -32,8 +34,6 @@ pub(super) async fn run(archive: Archive, members: Members) {
     let mut object = HeartbeatObject::default();
     let mut recorded_ids = Vec::new();
     loop {
-        // The heartbeat promises all writes before this time, so it is taken before the indexes.
-        let time = now();
         let mut answers = members.site_statuses().await.statuses;
         answers.retain(|(_, status)| status.role() != SiteRole::Standby);
         let mut result = fence_if_replaced(&archive, &members, &answers).await;
@@ -55,9 +55,6 @@ pub(super) async fn run(archive: Archive, members: Members) {
             // Only the leader may know it.
             let rival = current.map(|(_, status)| status.rival.clone()).max();
             let heartbeat = Heartbeat {
-                time,
-                index: status.index,
-                revision: status.revision,
                 lineage: status.histories.clone(),
                 forks: status.forks.clone(),
                 is_fenced: status.role() == SiteRole::Fenced,
@@ -66,11 +63,17 @@ pub(super) async fn run(archive: Archive, members: Members) {
                 hash: hash
                     .filter(|(id, _)| id == cluster_id)
                     .map(|(_, hash)| hash),
+                ..Heartbeat::default()
             };
-            let written = archive
-                .put_heartbeat(cluster_id, &heartbeat, &mut object)
-                .await;
-            result = result.and(written.map_err(Into::into));
+            let write = async {
+                let heartbeat = confirm(&members, member, heartbeat).await;
+                let heartbeat =
+                    heartbeat.map_err(|error| anyhow!(describe_status(member, &error)))?;
+                Ok(archive
+                    .put_heartbeat(cluster_id, &heartbeat, &mut object)
+                    .await?)
+            };
+            result = result.and(write.await);
         }
 
         let error = result
@@ -86,6 +89,23 @@ pub(super) async fn run(archive: Archive, members: Members) {
         last_error = error;
         sleep(INTERVAL).await;
     }
+}
+
+/// Adds a time, and a position that has all writes before it. A member that is cut off still reports a leader for a while.
+async fn confirm(
+    members: &Members,
+    member: &Member,
+    heartbeat: Heartbeat,
+) -> Result<Heartbeat, Status> {
+    let (time, linearizable) = (now(), true);
+    members.list_voter_urls(member, linearizable).await?;
+    let status = members.status(member).await?;
+    Ok(Heartbeat {
+        time,
+        index: status.raft_applied_index,
+        revision: status.header.unwrap_or_default().revision,
+        ..heartbeat
+    })
 }
 
 /// In a rolling upgrade each member adds an ID to the history, and a standby may know only the last one.
