@@ -281,6 +281,15 @@ fn followers_with_weaker_tls_than_the_source_are_refused() {
 }
 
 #[test]
+fn source_is_judged_by_the_urls_that_it_advertises() {
+    let flags = ["--advertise-client-urls=https://127.0.0.1:1"];
+    let source = Source::start(Kind::Etcd35, 1, &flags);
+    let migration = source.follow_with(|member| member);
+    let text = "would serve plain HTTP";
+    wait_until(text, || migration.run("status", &[]).errors.contains(text));
+}
+
+#[test]
 #[ignore = "a cut-over waits for a problem to pass: make full SHARD=migration"]
 fn cutover_to_plain_http_is_refused_before_the_fence() {
     let source = Source::start_secured(Kind::Etcd35);

@@ -1,6 +1,6 @@
 //! Keeps a cut-over from opening the source's keys to clients that the source refuses.
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use config::is_secure;
 
 use crate::{Follower, Voter};
@@ -11,7 +11,12 @@ impl Follower {
     /// Fails if this member would serve without the TLS or the client certificates that the source demands.
     pub(crate) async fn check_protection(&self, source: &Voter) -> anyhow::Result<()> {
         let config = &self.config;
-        if config.allows_weaker_tls || !source.member.uses_tls() {
+        if config.allows_weaker_tls {
+            return Ok(());
+        }
+        // The follower may copy from a port on localhost, while the clients use TLS.
+        let is_secure_url = |url: String| url.starts_with("https://");
+        if !source.member.uses_tls() && !source.advertised_urls().await?.any(is_secure_url) {
             return Ok(());
         }
 
@@ -34,6 +39,11 @@ impl Follower {
         if (tls.client_cert_auth || tls.trusted_ca.is_some()) && !tls.client_cert_optional {
             return Ok(());
         }
+        ensure!(
+            source.member.uses_tls(),
+            "etcd may demand client certificates, and this member does not. Give it --client-cert-auth and \
+             --trusted-ca-file, or a URL of etcd with TLS in --cairn-follow. {REMEDY}"
+        );
         // The follower may have a certificate that the source does not ask for.
         let Some(stranger) = &self.without_certificate else {
             return Ok(());

@@ -213,16 +213,18 @@ impl Voter {
         }
     }
 
-    /// The client URLs in the member list at which this cluster answers. Others, such as `localhost`, may lead anywhere.
-    pub(crate) async fn member_urls(&self) -> anyhow::Result<Vec<String>> {
+    /// All client URLs in the member list.
+    pub(crate) async fn advertised_urls(&self) -> anyhow::Result<impl Iterator<Item = String>> {
         let list = self.send(MemberListRequest::default(), async |channel, request| {
             ClusterClient::new(channel).member_list(request).await
         });
-        let urls = list
-            .await?
-            .members
-            .into_iter()
-            .flat_map(|member| member.client_ur_ls);
+        let members = list.await?.members.into_iter();
+        Ok(members.flat_map(|member| member.client_ur_ls))
+    }
+
+    /// Those at which this cluster answers. Others, such as `localhost`, may lead anywhere.
+    pub(crate) async fn member_urls(&self) -> anyhow::Result<Vec<String>> {
+        let urls = self.advertised_urls().await?;
         let confirm = async |url: String| {
             let status = self.client.status(&self.client.at(&url).ok()?).await.ok()?;
             (status.header?.cluster_id == self.cluster_id().0).then_some(url)
