@@ -346,7 +346,8 @@ impl Node {
             return standby.wait_until_replayed().await;
         }
         if shared.site.is_superseded() {
-            return site::wait_for_replay(shared).await;
+            // Its status and `cairn history` would miss the last of the lost writes.
+            return site::wait_for_replay(shared, 2 * shared.settings.election_timeout).await;
         }
         let look_for_successor = async {
             // The task that watches the other site reports an error.

@@ -374,22 +374,20 @@ async fn prepare_return(
         bail!(describe_newer_copy(&member));
     }
 
-    // Only the engine is kept. The last entries of the log may need an election to count as committed.
-    wait_for_replay(shared).await;
-    let (_, last_index) = shared.log.last_synced().unwrap_or_default();
-    let applied = shared.wait_applied(last_index);
-    let _ = timeout(shared.settings.request_timeout(), applied).await;
+    // Only the engine is kept.
+    wait_for_replay(shared, shared.settings.request_timeout()).await;
     host::flush(shared).await;
     let seen_revision = shared.site.other_revision.load(Ordering::Relaxed);
     let record = Record::returning(successor, own_members(shared), seen_revision);
     restart_as(shared, &record)
 }
 
-/// Waits until the entries that are known to be committed are applied. That needs no quorum.
-pub(crate) async fn wait_for_replay(shared: &Shared) {
-    shared
-        .wait_applied(shared.raft.committed.load(Ordering::Acquire))
-        .await;
+/// Waits until the log is applied. Its last entries need an election to count as committed, which gets `patience`.
+pub(crate) async fn wait_for_replay(shared: &Shared, patience: Duration) {
+    let committed = shared.raft.committed.load(Ordering::Acquire);
+    shared.wait_applied(committed).await;
+    let (_, last_index) = shared.log.last_synced().unwrap_or_default();
+    let _ = timeout(patience, shared.wait_applied(last_index)).await;
 }
 
 /// Fails with the advice for a superseded member of the site `own_site`.
