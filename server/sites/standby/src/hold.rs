@@ -227,7 +227,9 @@ impl Standby {
             Some(hold) if hold.attempt == attempt && !hold.is_ending => {
                 hold.last_request = Instant::now()
             }
-            Some(_) => bail!("another promotion is in progress"),
+            Some(_) => {
+                bail!("another promotion is in progress. If that has died, wait {HOLD_TIMEOUT:?}")
+            }
             None => {
                 *hold = Some(Hold {
                     attempt,

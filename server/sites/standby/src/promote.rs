@@ -452,7 +452,8 @@ impl Attempt<'_> {
                     state.trim().to_owned()
                 });
                 bail!(
-                    "no majority has reached the state of the token {token}: {}. Check that the primary is still fenced, and try again",
+                    "no majority has reached the state of the token {token}: {}. Check that the primary is still fenced, and try again. \
+                     A member that is at the token's revision has other leases: run 'cairn standby rejoin' here first",
                     states.collect::<Vec<_>>().join("; ")
                 );
             }

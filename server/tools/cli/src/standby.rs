@@ -200,7 +200,8 @@ async fn promote(
         }
         ensure!(
             Instant::now() < deadline,
-            "the standby is promoted, and is not seen to serve. It needs a majority of its members: look at their logs. {}",
+            "the standby is promoted, and is not seen to serve. Run 'cairn standby status' with the endpoints of all \
+             its members. It needs a majority of them: look at their logs. {}",
             answers.errors.join("; ")
         );
         sleep(POLL_INTERVAL).await;
