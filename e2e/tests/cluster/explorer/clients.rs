@@ -44,6 +44,8 @@ pub struct History {
     /// The revision that the watcher expected, and the one that it got instead.
     pub watch_gap: Option<(i64, i64)>,
     pub has_watched: bool,
+    /// The error of the last [`Clients::call`], unless that has succeeded or timed out.
+    pub call_error: Option<String>,
     attempts: u64,
     last_writer_url: Option<String>,
 }
@@ -107,8 +109,10 @@ impl Clients {
         url: &str,
         calls: impl AsyncFnOnce(Client) -> Result<T, Error>,
     ) -> Option<T> {
+        self.history.lock().call_error = None;
         self.runtime.block_on(answer(async {
-            calls(connect(url, &self.access).await?).await
+            let result = async { calls(connect(url, &self.access).await?).await }.await;
+            result.inspect_err(|error| self.history.lock().call_error = Some(error.to_string()))
         }))
     }
 

@@ -247,7 +247,7 @@ impl World {
             lease.as_ref().is_some_and(|lease| lease.keys().len() == 1),
             4,
             "the lock is lost",
-            &lease,
+            (&lease, &self.clients.history.lock().call_error),
         )
     }
 
