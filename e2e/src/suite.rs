@@ -1,12 +1,12 @@
-//! Runs etcd's own client suite (`go.etcd.io/etcd/tests/v3/common`), which takes `etcd`, `etcdctl` and `etcdutl` from a
-//! folder. Its ports are fixed, so each test runs in its own namespaces. All processes of a test die with it.
+//! Runs etcd's own client suite (`go.etcd.io/etcd/tests/v3/common`), or Kubernetes' `test/integration`. Both take `etcd`
+//! from a folder. Some ports are fixed, so each test runs in its own namespaces. All processes of a test die with it.
 
 use std::{
     collections::VecDeque,
     fs::{self, File},
     io,
     os::unix::fs::symlink,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
     sync::Mutex,
     thread,
@@ -24,18 +24,31 @@ const GRACE_PERIOD: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of lines shown from the output of a failed test.
 const MAX_SHOWN_LINES: usize = 40;
+/// An API server takes its address from the default route. This one leads to a link within the test's own network.
+const DEFAULT_ROUTE: &str = "ip link add near type veth peer far && ip link set near up && ip link set far up && \
+    ip address add 192.0.2.2/24 dev near && ip route add default via 192.0.2.1";
 
-/// Tests that real etcd passes and Cairn does not, with the reason.
+/// Tests that fail on Cairn, with the reason. `docs/reference/suites.md` lists them too.
 pub const EXCUSED: &[(&str, &str)] = &[];
 
 /// The compiled suite, with the server that it runs against.
 pub struct Suite {
-    binary: PathBuf,
     /// The folder with `etcd`, `etcdctl` and `etcdutl`.
     programs_folder: tempfile::TempDir,
-    /// The folder with the suite's certificates. Tests look for it beside their working directory.
-    fixtures: PathBuf,
-    is_minimal: bool,
+    project: Project,
+}
+
+/// Whose tests a suite has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Project {
+    /// etcd's client suite.
+    Etcd {
+        /// Skips the clusters that generate their own certificates, and runs only on one member, and on three members
+        /// with certificates.
+        is_minimal: bool,
+    },
+    /// The packages that `.ci/tools` has built. A test's name begins with its package, as in `apiserver/TestList`.
+    Kubernetes,
 }
 
 /// How a test ended.
@@ -94,12 +107,11 @@ pub fn second_try_remark(outcomes: &[Outcome]) -> Option<String> {
 }
 
 impl Suite {
-    /// Sets up etcd's client test suite for one kind of server. With `is_minimal`, it skips the clusters that generate
-    /// their own certificates, and runs only on one member, and on three members with certificates.
+    /// Sets up a suite for one kind of server.
     ///
     /// # Panics
     /// If a tool is missing.
-    pub fn new(kind: Kind, is_minimal: bool) -> Self {
+    pub fn new(kind: Kind, project: Project) -> Self {
         // The suite runs whichever program is named `etcd` in this folder.
         let programs_folder = tempfile::tempdir().unwrap();
         let link = |name: &str, target: PathBuf| {
@@ -109,28 +121,87 @@ impl Suite {
         link("etcdctl", tool("etcdctl"));
         link("etcdutl", tool("etcdutl"));
         Self {
-            binary: tool("etcd-suite"),
             programs_folder,
-            fixtures: tool("etcd-suite-sources").join("fixtures"),
-            is_minimal,
+            project,
         }
     }
 
     /// The names of all tests.
     pub fn tests(&self) -> Vec<String> {
+        if self.project != Project::Kubernetes {
+            return self.list("");
+        }
+        let packages = fs::read_to_string(tool("kubernetes-suite").join("packages")).unwrap();
+        let tests_of = |package| {
+            self.list(package)
+                .into_iter()
+                .map(move |test| format!("{package}/{test}"))
+        };
+        packages.split_whitespace().flat_map(tests_of).collect()
+    }
+
+    fn list(&self, package: &str) -> Vec<String> {
         let folder = tempfile::tempdir().unwrap();
-        let output = Command::new(&self.binary)
-            .args(["-test.list", "."])
-            .current_dir(folder.path())
-            .output()
-            .unwrap();
+        let mut command = self.command(package, folder.path());
+        let output = command.args(["-test.list", "."]).output().unwrap();
         assert!(output.status.success(), "{output:?}");
-        String::from_utf8(output.stdout)
+        let names: Vec<String> = String::from_utf8(output.stdout)
             .unwrap()
             .lines()
             .filter(|name| name.starts_with("Test"))
             .map(str::to_owned)
-            .collect()
+            .collect();
+        assert!(!names.is_empty(), "the package {package:?} has no tests");
+        names
+    }
+
+    /// The test program of a package, in its own network and PID namespaces. It writes only to `folder`.
+    fn command(&self, package: &str, folder: &Path) -> Command {
+        let (programs, scratch) = (self.programs_folder.path(), folder.join("tmp"));
+        fs::create_dir(&scratch).unwrap();
+        let mut command = Command::new("unshare");
+        command
+            // Fork into new network and PID namespaces. The shell sets up the network, then becomes the test binary.
+            .args(["-n", "-p", "-f", "--mount-proc", "--kill-child", "sh", "-c"])
+            .env_clear()
+            .env(
+                "PATH",
+                format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", programs.display()),
+            )
+            .env("HOME", &scratch)
+            .env("TMPDIR", &scratch)
+            .stdin(Stdio::null());
+        let script = "ip link set lo up && exec \"$0\" \"$@\"";
+
+        match self.project {
+            Project::Etcd { is_minimal } => {
+                // The suite expects the layout of its source tree: it runs in `common`, beside its certificates.
+                let (common, fixtures) = (folder.join("common"), folder.join("fixtures"));
+                fs::create_dir(&common).unwrap();
+                symlink(tool("etcd-suite-sources").join("fixtures"), fixtures).unwrap();
+                command
+                    .arg(script)
+                    .arg(tool("etcd-suite"))
+                    .arg("-bin-dir")
+                    .arg(programs)
+                    .current_dir(common)
+                    .envs(is_minimal.then_some(("E2E_TEST_MINIMAL", "true")));
+            }
+            Project::Kubernetes => {
+                // A program that was built with `-trimpath` finds its certificates only by these two variables.
+                let sources = tool("kubernetes-sources").canonicalize().unwrap();
+                let module = Path::new("k8s.io").join(sources.file_name().unwrap());
+                command
+                    .arg(format!("{DEFAULT_ROUTE} && {script}"))
+                    .arg(tool("kubernetes-suite").join(format!("{package}.test")))
+                    .current_dir(sources.join("test/integration").join(package))
+                    .env("TEST_SRCDIR", folder)
+                    .env("TEST_WORKSPACE", "workspace");
+                fs::create_dir_all(folder.join("workspace/k8s.io")).unwrap();
+                symlink(sources, folder.join("workspace").join(module)).unwrap();
+            }
+        }
+        command
     }
 
     /// Runs tests in parallel, then retries each failed one alone, so that a busy machine causes no failure. Calls
@@ -166,48 +237,24 @@ impl Suite {
     /// Runs one test in its own network and PID namespaces, and in a temporary folder.
     fn run_test(&self, test: &str) -> Outcome {
         let folder = tempfile::tempdir().unwrap();
-        // The suite expects the layout of its source tree: it runs in `common`, beside `fixtures`.
-        let working_folder = folder.path().join("common");
-        let scratch = folder.path().join("tmp");
-        fs::create_dir(&working_folder).unwrap();
-        fs::create_dir(&scratch).unwrap();
-        symlink(&self.fixtures, folder.path().join("fixtures")).unwrap();
         let log = folder.path().join("log");
         let output = File::create(&log).unwrap();
-
-        let mut command = Command::new("unshare");
+        let (package, name) = test.rsplit_once('/').unwrap_or(("", test));
+        let mut command = self.command(package, folder.path());
         command
-            // Fork into new network and PID namespaces. The shell enables loopback, then becomes the test binary.
-            .args(["-n", "-p", "-f", "--mount-proc", "--kill-child", "sh", "-c"])
-            .arg("ip link set lo up && exec \"$0\" \"$@\"")
-            .arg(&self.binary)
-            .args(["-test.v", "-test.run", &format!("^{test}$")])
+            .args(["-test.v", "-test.run", &format!("^{name}$")])
             .arg(format!("-test.timeout={}s", TEST_TIMEOUT.as_secs()))
-            .arg("-bin-dir")
-            .arg(self.programs_folder.path())
-            .current_dir(&working_folder)
-            .env_clear()
-            .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
-            .env("HOME", &scratch)
-            .env("TMPDIR", &scratch)
-            .stdin(Stdio::null())
             .stdout(output.try_clone().unwrap())
             .stderr(output);
-        if self.is_minimal {
-            command.env("E2E_TEST_MINIMAL", "true");
-        }
 
         let began = Instant::now();
         let exit = KillOnDrop(command.spawn().unwrap()).wait(TEST_TIMEOUT + GRACE_PERIOD);
         let log_text = String::from_utf8_lossy(&fs::read(&log).unwrap()).into_owned();
+        let has_verdict = |verdict| log_text.contains(&format!("--- {verdict}: {name} "));
         let status = match exit {
-            Some(status) if status.success() => {
-                if log_text.contains(&format!("--- SKIP: {test} ")) {
-                    Status::Skipped
-                } else {
-                    Status::Passed
-                }
-            }
+            Some(status) if status.success() && has_verdict("SKIP") => Status::Skipped,
+            // A program that finds no such test exits with 0 too.
+            Some(status) if status.success() && has_verdict("PASS") => Status::Passed,
             _ => Status::Failed,
         };
 

@@ -1,7 +1,7 @@
 //! `make etcd-suite`: runs etcd's own client suite on Cairn, in all cluster configurations. It fails if a test fails
 //! that is not in `EXCUSED`, the list of known failures, or if a test in that list does not fail.
 //!
-//! The summary names the tests that passed only when they were retried.
+//! With `--kubernetes` it runs Kubernetes' integration tests instead. The summary names the tests that passed only when they were retried.
 
 #![allow(clippy::unwrap_used)]
 
@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use clap::Parser;
 use e2e::{
     Kind,
-    suite::{EXCUSED, Outcome, Status, Suite, second_try_remark},
+    suite::{EXCUSED, Outcome, Project, Status, Suite, second_try_remark},
 };
 
 /// Runs etcd's own client suite.
@@ -24,6 +24,9 @@ struct Arguments {
     /// Skip the clusters that generate their own certificates.
     #[arg(long)]
     minimal: bool,
+    /// Run Kubernetes' integration tests instead, which have names like apiserver/TestList.
+    #[arg(long, conflicts_with = "minimal")]
+    kubernetes: bool,
 }
 
 fn main() -> ExitCode {
@@ -33,7 +36,13 @@ fn main() -> ExitCode {
     } else {
         Kind::Cairn
     };
-    let suite = Suite::new(kind, arguments.minimal);
+    let is_minimal = arguments.minimal;
+    let (title, project) = if arguments.kubernetes {
+        ("Kubernetes' suite", Project::Kubernetes)
+    } else {
+        ("etcd's suite", Project::Etcd { is_minimal })
+    };
+    let suite = Suite::new(kind, project);
     let tests = if arguments.tests.is_empty() {
         suite.tests()
     } else {
@@ -73,7 +82,7 @@ fn main() -> ExitCode {
     }
 
     println!(
-        "etcd's suite: {} passed, {} skipped by themselves, {} failed",
+        "{title}: {} passed, {} skipped by themselves, {} failed",
         with_status(Status::Passed).count(),
         with_status(Status::Skipped).count(),
         with_status(Status::Failed).count(),
