@@ -523,11 +523,16 @@ async fn watches_of_long_keys(url: &str) -> usize {
         let watch = WatchClient::new(channel(url)).watch(requests).await;
         let mut answers = watch.unwrap().into_inner();
         for _ in 0..20 {
-            let answer = answers.message().await.unwrap().unwrap();
-            if answer.canceled {
-                assert_eq!(answer.cancel_reason, TOO_MANY_REQUESTS)
-            } else {
-                created += 1;
+            match answers.message().await.map(Option::unwrap) {
+                Ok(answer) if answer.canceled => {
+                    assert_eq!(answer.cancel_reason, TOO_MANY_REQUESTS)
+                }
+                Ok(_) => created += 1,
+                // The earlier streams keep too many buffers.
+                Err(status) => {
+                    assert_eq!(status.message(), TOO_MANY_REQUESTS);
+                    break;
+                }
             }
         }
         // Keep the stream open until the end of the test.

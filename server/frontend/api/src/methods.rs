@@ -33,7 +33,7 @@ pub(crate) const UNKNOWN: usize = 2;
 pub(crate) const DEADLINE_EXCEEDED: usize = 4;
 
 pub(crate) const UNARY: &str = "unary";
-const BIDI_STREAM: &str = "bidi_stream";
+pub(crate) const BIDI_STREAM: &str = "bidi_stream";
 const SERVER_STREAM: &str = "server_stream";
 
 /// The permitted callers of a route while authentication is enabled.

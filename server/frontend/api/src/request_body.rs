@@ -14,7 +14,13 @@ use state::Error;
 use tokio::time::{Sleep, sleep};
 use tonic::Status;
 
-use crate::{Meter, draining::DrainingBody, messages::MessageScanner, status};
+use crate::{
+    Meter,
+    draining::DrainingBody,
+    messages::MessageScanner,
+    methods::{BIDI_STREAM, METHODS},
+    status,
+};
 
 /// How long a message may take from its first byte to its last.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -63,11 +69,10 @@ impl RequestBody {
                     .add(chunk.len())
                     .map_err(too_many_requests)?;
             }
-            self.finish_message();
-            return Ok(());
+            return self.finish_message();
         }
         if started_messages > 0 {
-            self.finish_message();
+            self.finish_message()?;
         }
         self.message_timeout
             .get_or_insert_with(|| Box::pin(sleep(MESSAGE_TIMEOUT)));
@@ -76,9 +81,17 @@ impl RequestBody {
             .map_err(too_many_requests)
     }
 
-    fn finish_message(&mut self) {
-        self.budget_charge.finish();
+    /// Stops counting the current message.
+    fn finish_message(&mut self) -> Result<(), Status> {
         self.message_timeout = None;
+        if METHODS[self.method_index].kind == BIDI_STREAM {
+            return self
+                .budget_charge
+                .finish_in_stream()
+                .map_err(too_many_requests);
+        }
+        self.budget_charge.finish();
+        Ok(())
     }
 }
 

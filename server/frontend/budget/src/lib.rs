@@ -98,6 +98,8 @@ struct Pools {
     requests: Arc<Pool>,
     /// The part of `requests` whose callers wait for other callers, such as for a lock.
     blocked_requests: Arc<Pool>,
+    /// Apart from `requests`, so that a client whose streams keep too much can still write.
+    stream_buffers: Arc<Pool>,
     watchers: Arc<Pool>,
     writes: Arc<Pool>,
     read_threads: Arc<Pool>,
@@ -113,7 +115,7 @@ struct Pools {
 }
 
 impl Budget {
-    /// Divides `bytes` among requests, responses and events. Watchers, writes and threads have limits in addition.
+    /// Divides `bytes` among requests, responses and events. Streams, watchers, writes and threads have limits in addition.
     pub fn new(bytes: u64) -> Self {
         let eighth = usize::try_from(bytes / 8).unwrap_or(usize::MAX / 8);
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -123,6 +125,7 @@ impl Budget {
             lasting_calls: Pool::of(calls),
             requests: Pool::of(3 * eighth),
             blocked_requests: Pool::of(3 * eighth / 2),
+            stream_buffers: Pool::of(2 * eighth),
             watchers: Pool::of(4 * eighth),
             writes: Pool::of(MAX_PENDING_WRITE_BYTES),
             read_threads: Pool::of(READS_PER_CORE * cores),

@@ -7,12 +7,12 @@ const OPERATION_BYTES: usize = 512;
 /// A transaction with fewer comparisons and operations is not counted for them.
 pub const MIN_COUNTED_OPERATIONS: usize = MIN_COUNTED_BYTES / OPERATION_BYTES;
 
-/// Counts the buffer in which the requests of one stream arrive. It grows with the longest, and never shrinks.
+/// Counts the bytes of a request that have arrived so far.
 #[derive(Debug)]
 pub struct ArrivingRequest {
+    request: Held,
+    /// The buffer of a stream grows with its longest request, and never shrinks.
     buffer: Held,
-    /// What has arrived of the current request.
-    bytes: usize,
 }
 
 /// Counts the bytes of a request whose caller waits for other callers.
@@ -24,8 +24,10 @@ pub struct BlockedRequest {
 impl Budget {
     /// Begins to count the requests that arrive on one stream.
     pub fn begin_request(&self, client: Client) -> ArrivingRequest {
-        let buffer = self.pools.requests.hold(client, 0);
-        ArrivingRequest { buffer, bytes: 0 }
+        ArrivingRequest {
+            request: self.pools.requests.hold(client, 0),
+            buffer: self.pools.stream_buffers.hold(client, 0),
+        }
     }
 
     /// Counts a request that waits to be executed, if it is large.
@@ -73,9 +75,14 @@ impl Connection {
     }
 
     /// Marks the start of a websocket's next message.
-    pub fn begin_message(&self) {
+    ///
+    /// # Errors
+    /// See [`ArrivingRequest::finish_in_stream`].
+    pub fn begin_message(&self) -> Result<(), Exhausted> {
         let mut message = self.arriving_message.lock();
-        message.get_or_insert_with(|| self.begin_request()).finish();
+        message
+            .get_or_insert_with(|| self.begin_request())
+            .finish_in_stream()
     }
 
     /// Counts bytes that were read from the socket, if it is a websocket.
@@ -104,18 +111,28 @@ impl ArrivingRequest {
     /// # Errors
     /// The client's memory for requests was already used up before these bytes.
     pub fn add(&mut self, bytes: usize) -> Result<(), Exhausted> {
-        let is_admitted = self.buffer.may_grow();
-        self.bytes += bytes;
-        self.buffer.resize(self.buffer.amount().max(self.bytes));
+        let is_admitted = self.request.may_grow();
+        self.request.resize(self.request.amount() + bytes);
         is_admitted.then_some(()).ok_or(Exhausted)
     }
 
-    /// Ends the current request. A large buffer counts until the stream ends.
+    /// Stops counting the current request.
     pub fn finish(&mut self) {
-        self.bytes = 0;
-        if self.buffer.amount() < MIN_COUNTED_BYTES {
-            self.buffer.resize(0);
+        self.request.resize(0);
+    }
+
+    /// The same, but a large buffer counts until the stream ends.
+    ///
+    /// # Errors
+    /// The buffer has grown, and the client's streams keep too much. The stream must end.
+    pub fn finish_in_stream(&mut self) -> Result<(), Exhausted> {
+        let bytes = self.request.amount();
+        self.finish();
+        if bytes >= MIN_COUNTED_BYTES && bytes > self.buffer.amount() {
+            self.buffer.may_grow().then_some(()).ok_or(Exhausted)?;
+            self.buffer.resize(bytes);
         }
+        Ok(())
     }
 }
 
@@ -137,13 +154,27 @@ mod tests {
         let held = budget.hold_request(ann, 1 << 20);
         assert_eq!(budget.begin_request(ann).add(1), Err(Exhausted));
         assert_eq!(budget.begin_request(bob).add(1), Ok(()));
-        // The next request of the stream fits in its buffer, which counts until the stream ends.
-        drop(held);
         arriving.finish();
-        arriving.add(1 << 20).unwrap();
-        assert_eq!(budget.pools.requests.held_by(ann), 8 << 20);
-        drop(arriving);
+        assert_eq!(budget.begin_request(ann).add(1), Ok(()));
+        drop((arriving, held));
         assert_eq!(budget.pools.requests.held_by(ann), 0);
+    }
+
+    #[test]
+    fn buffers_of_streams_leave_the_pool_for_requests_free() {
+        let (budget, ann) = (Budget::new(BUDGET_BYTES), Client::named("ann"));
+        let receive = |stream: &mut ArrivingRequest, bytes| {
+            stream.add(bytes).and_then(|()| stream.finish_in_stream())
+        };
+        let [mut first, mut second] = [(); 2].map(|()| budget.begin_request(ann));
+        // One client's streams may keep 6 MiB.
+        assert_eq!(receive(&mut first, 6 << 20), Ok(()));
+        assert_eq!(budget.pools.requests.held_by(ann), 0);
+        assert_eq!(receive(&mut first, 1 << 20), Ok(()));
+        assert_eq!(receive(&mut second, MIN_COUNTED_BYTES - 1), Ok(()));
+        assert_eq!(receive(&mut second, 1 << 20), Err(Exhausted));
+        drop(first);
+        assert_eq!(receive(&mut second, 1 << 20), Ok(()));
     }
 
     #[test]

@@ -100,11 +100,9 @@ impl HttpBody for Requests {
             Ok(Some(value)) => decode::json_to_protobuf(&value, &self.request_type),
             Err(error) => Err(error),
         };
-        self.values
-            .arriving
-            .iter_mut()
-            .for_each(ArrivingRequest::finish);
-        match message {
+        let arriving = self.values.arriving.as_mut();
+        let kept = arriving.map_or(Ok(()), ArrivingRequest::finish_in_stream);
+        match kept.map_err(|_| Error::Refused).and(message) {
             Ok(message) => Poll::Ready(Some(Ok(Frame::data(add_grpc_prefix(&message))))),
             Err(error) => {
                 // End the request stream normally, and report the error through the response.

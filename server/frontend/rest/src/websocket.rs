@@ -132,29 +132,17 @@ async fn forward_requests(
     connection: Option<&Connection>,
     line_sender: mpsc::Sender<Bytes>,
 ) {
-    let mut next_message = async || {
-        connection.inspect(|connection| connection.begin_message());
-        from_client.next().await?.ok()
-    };
-    while let Some(message) = next_message().await {
-        let payload = match message {
-            Message::Text(text) => Bytes::from(text),
-            Message::Binary(bytes) => bytes,
-            Message::Ping(_) | Message::Pong(_) => continue,
-            Message::Close(_) => return,
+    while connection.is_none_or(|connection| connection.begin_message().is_ok()) {
+        let payload = match from_client.next().await {
+            Some(Ok(Message::Text(text))) => Bytes::from(text),
+            Some(Ok(Message::Binary(bytes))) => bytes,
+            Some(Ok(Message::Ping(_) | Message::Pong(_))) => continue,
+            Some(Ok(Message::Close(_)) | Err(_)) | None => return,
         };
         let mut line = BytesMut::from(&payload[..]);
         line.extend_from_slice(b"\n");
-        if line_sender.send(line.freeze()).await.is_err() {
-            // The call reads no more requests, but may still respond.
-            break;
-        }
-    }
-    // Discard further messages, but keep reading to notice when the client closes.
-    while let Some(message) = next_message().await {
-        if matches!(message, Message::Close(_)) {
-            return;
-        }
+        // A call that reads no more requests may still respond. So keep reading, to notice when the client closes.
+        let _ = line_sender.send(line.freeze()).await;
     }
 }
 
