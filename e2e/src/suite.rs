@@ -189,16 +189,13 @@ impl Suite {
             }
             Project::Kubernetes => {
                 // A program that was built with `-trimpath` finds its certificates only by these two variables.
-                let sources = tool("kubernetes-sources").canonicalize().unwrap();
-                let module = Path::new("k8s.io").join(sources.file_name().unwrap());
+                let sources = tool("kubernetes-sources");
                 command
                     .arg(format!("{DEFAULT_ROUTE} && {script}"))
                     .arg(tool("kubernetes-suite").join(format!("{package}.test")))
-                    .current_dir(sources.join("test/integration").join(package))
-                    .env("TEST_SRCDIR", folder)
-                    .env("TEST_WORKSPACE", "workspace");
-                fs::create_dir_all(folder.join("workspace/k8s.io")).unwrap();
-                symlink(sources, folder.join("workspace").join(module)).unwrap();
+                    .current_dir(sources.join("integration").join(package))
+                    .env("TEST_SRCDIR", sources)
+                    .env("TEST_WORKSPACE", ".");
             }
         }
         command
