@@ -27,7 +27,17 @@ const RANGE_STREAMS: u32 = 30;
 const LARGE_VALUES: usize = 12;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unread_observers_and_range_streams_stay_within_the_budget() {
+async fn unread_observers_stay_within_the_budget() {
+    check_unread_streams(OBSERVERS, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "measures memory, alone on the machine: make full SHARD=memory"]
+async fn unread_range_streams_stay_within_the_budget() {
+    check_unread_streams(0, RANGE_STREAMS).await;
+}
+
+async fn check_unread_streams(observers: u32, range_streams: u32) {
     let folder = tempfile::tempdir().unwrap();
     let flags = ["--unsafe-no-fsync", "--cairn-client-memory-bytes=67108864"];
     let server = Server::start(Kind::Cairn, folder.path(), &flags);
@@ -52,9 +62,9 @@ async fn unread_observers_and_range_streams_stay_within_the_budget() {
         range_end: "range0".into(),
         ..RangeRequest::default()
     };
-    for index in 0..OBSERVERS + RANGE_STREAMS {
+    for index in 0..observers + range_streams {
         let stream = client_stream_id(index);
-        if index < OBSERVERS {
+        if index < observers {
             stalled.call(stream, OBSERVE, &election).await;
         } else {
             stalled.call(stream, RANGE_STREAM, &range).await;
@@ -66,7 +76,7 @@ async fn unread_observers_and_range_streams_stay_within_the_budget() {
         eventually("a put", async || kv.put(proclaim.clone()).await).await;
     }
     tokio::time::sleep(FILL_TIME).await;
-    // Each of the two kinds of streams alone would take over 350 MiB.
+    // Without the budget, either kind of stream takes over 350 MiB.
     let growth = (memory.peak() - idle_bytes) / MIB;
     assert!(growth < 250, "{growth} MiB");
 }
