@@ -8,14 +8,18 @@ use std::time::{Duration, Instant};
 
 use e2e::{
     Etcdctl, Kind, Member, Server,
-    client::{LIMIT, channel, eventually, put, status},
+    client::{
+        LIMIT, channel, eventually, get, ids, leader, put, renew, status, transfer_leadership,
+        wait_for_equal_hashes,
+    },
     etcdctl::assert_success,
     tool,
 };
 use proto::etcdserverpb::{
-    AuthenticateRequest, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest,
-    LeaseKeepAliveRequest, PutRequest, RangeRequest, auth_client::AuthClient, kv_client::KvClient,
-    lease_client::LeaseClient, request_op::Request as Op,
+    AuthenticateRequest, CompactionRequest, DefragmentRequest, DeleteRangeRequest,
+    LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    auth_client::AuthClient, kv_client::KvClient, lease_client::LeaseClient,
+    maintenance_client::MaintenanceClient, request_op::Request as Op,
 };
 use tonic::{Request, service::interceptor::InterceptedService};
 
@@ -92,47 +96,76 @@ async fn slow_apply_blocks_no_renewal_or_read() {
     assert!(!server.log().contains("extending all leases"));
 }
 
-/// The first compaction's hash is delayed by 6 seconds. Some of the hashes that queue up behind it must be skipped.
+/// The leader announces the expiry in the log, which an etcd member must apply too.
 #[tokio::test(flavor = "multi_thread")]
-async fn hashes_of_compactions_do_not_pile_up() {
-    const COMPACTIONS: usize = 12;
+async fn each_member_prefetches_a_large_lease_before_it_expires() {
+    const LEASE: i64 = 7;
+    const KEYS: usize = 500;
+    let folder = tempfile::tempdir().unwrap();
+    let cairn = |name| Member::new(Kind::Cairn, name).with_flags(vec!["--log-level=debug".into()]);
+    let members = [cairn("a"), cairn("b"), Member::new(Kind::Etcd, "c")];
+    let servers = Server::start_cluster(folder.path(), &members);
+    let urls: Vec<_> = servers.iter().map(Server::url).collect();
+    let (ids, first_leader) = (ids(&servers).await, leader(urls[0]).await);
+    let first_leader = ids.iter().position(|id| *id == first_leader).unwrap();
+    transfer_leadership(urls[first_leader], ids[0]).await;
+
+    let mut leases = LeaseClient::new(channel(urls[0]));
+    let grant = LeaseGrantRequest { ttl: 4, id: LEASE };
+    leases.lease_grant(grant).await.unwrap();
+    let mut kv = KvClient::new(channel(urls[0]));
+    let key = |number: usize| format!("/registry/events/default/{number:040}");
+    for first in (0..KEYS).step_by(100) {
+        let puts = (first..first + 100).map(|number| RequestOp {
+            request: Some(Op::RequestPut(PutRequest {
+                key: key(number).into(),
+                lease: LEASE,
+                ..PutRequest::default()
+            })),
+        });
+        let txn = TxnRequest {
+            success: puts.collect(),
+            ..TxnRequest::default()
+        };
+        kv.txn(txn).await.unwrap();
+        renew(channel(urls[0]), LEASE).await.unwrap();
+    }
+
+    let is_deleted = async || get(urls[2], &key(0), false).await.map_or(Ok(()), Err);
+    eventually("the expiry", is_deleted).await;
+    wait_for_equal_hashes(&urls).await;
+    for server in &servers[..2] {
+        let has_prefetched = async || server.log().find("prefetched the keys").ok_or(());
+        eventually("the prefetch", has_prefetched).await;
+    }
+}
+
+/// The first compaction's hash is delayed. The later ones must not queue up behind it, and a defragmentation must still
+/// free what all of them have compacted.
+#[tokio::test(flavor = "multi_thread")]
+async fn defragmentation_waits_for_compactions_behind_a_slow_hash() {
+    const COMPACTIONS: usize = 8;
+    const VALUE_BYTES: usize = 100_000;
     let folder = tempfile::tempdir().unwrap();
     let mut server = start_with_failpoints(folder.path());
-    assert!(
-        server
-            .failpoints()
-            .enable("compactBeforeHash", "1*sleep(6000)")
-    );
+    let failpoints = server.failpoints();
+    assert!(failpoints.enable("compactBeforeHash", "1*sleep(4000)"));
     let mut kv = KvClient::new(channel(server.url()));
-    let count_in_log = |text: &str| server.log().matches(text).count();
 
-    for round in 1..=COMPACTIONS {
-        put(server.url(), "key", "value").await;
+    for _ in 0..COMPACTIONS {
+        put(server.url(), "key", &"v".repeat(VALUE_BYTES)).await;
         let revision = status(server.url()).await.header.unwrap().revision;
-        let physical = round == COMPACTIONS;
+        let physical = false;
         kv.compact(CompactionRequest { revision, physical })
             .await
             .unwrap();
-        // Wait for each compaction. One that overlaps the last would neither store a hash nor log that it skips it.
-        let has_finished = async || {
-            let finished = count_in_log("finished scheduled compaction");
-            if finished == round {
-                Ok(())
-            } else {
-                Err(finished)
-            }
-        };
-        eventually("the end of the compaction", has_finished).await;
     }
+    let mut maintenance = MaintenanceClient::new(channel(server.url()));
+    maintenance.defragment(DefragmentRequest {}).await.unwrap();
 
-    // The last compaction was physical, so it returned only after storing its hash. Each round added one revision.
-    let log = server.log();
-    let newest = log.lines().rfind(|line| line.contains("storing new hash"));
-    let newest: serde_json::Value = serde_json::from_str(newest.unwrap()).unwrap();
-    assert_eq!(newest["revision"], COMPACTIONS + 1);
-    let skipped = count_in_log("skipping the hash");
-    assert!(skipped > 0);
-    assert_eq!(count_in_log("storing new hash") + skipped, COMPACTIONS);
+    assert!(status(server.url()).await.db_size < 2 * VALUE_BYTES as i64);
+    let hashes = server.log().matches("storing new hash").count();
+    assert!((1..COMPACTIONS).contains(&hashes), "{hashes}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -19,7 +19,7 @@ use datadir::{
     failure::Failure,
 };
 use engine::RocksEngine;
-use mvcc::{CompactionProgress, Engine};
+use mvcc::{CompactionHash, CompactionProgress, Engine};
 use parking_lot::Mutex;
 use prost::Message;
 use proto::{
@@ -29,15 +29,11 @@ use proto::{
     text::Text,
 };
 use state::{Machine, Outcome};
-use tokio::{
-    runtime::Handle,
-    sync::{mpsc, oneshot},
-};
+use tokio::{runtime::Handle, sync::oneshot};
 use tracing::{info, warn};
 
 use super::{
-    hasher::CompactionEvent,
-    peers,
+    peers, prefetch,
     raft::{Applied, RaftInput},
     shared::{Shared, Snapshot, StopReason},
     sweeper::{DeletionStep, Job},
@@ -89,18 +85,16 @@ pub(crate) struct Applier {
     pub flush_at_bytes: usize,
     /// Runs the work that must not hold up this thread.
     pub runtime: Handle,
-    /// Reports compactions to the task that computes their hashes.
-    pub to_hasher: mpsc::UnboundedSender<CompactionEvent>,
     /// Entry bytes since the last flush.
     pub unflushed_bytes: usize,
     /// When the last flush was requested.
     pub flush_requested_at: Instant,
     /// Passes compactions to the sweeper thread, which finds the rows to delete.
     pub to_sweeper: Sender<Job>,
-    /// The number of the last job for the sweeper.
-    pub compaction_job_number: u64,
-    /// When the sweeper's current job began. `None` while the sweeper is idle.
-    pub compaction_began: Option<Instant>,
+    /// The hash for the sweeper's next job.
+    pub compaction_hash: Option<CompactionHash<Snapshot>>,
+    /// When the sweeper's current job began. `None` while the sweeper is idle. Dropping it cancels the job.
+    pub compaction_began: Option<Arc<Instant>>,
     /// Whether the published state reads from RocksDB alone, without batches from the engine's queue.
     pub is_engine_queue_empty: bool,
     /// Set before each piece of work and cleared after its success, so it stays set after an error or a panic. Neither
@@ -171,7 +165,6 @@ impl Applier {
         config: &Config,
         shared: &Arc<Shared>,
         machine: Machine<RocksEngine>,
-        to_hasher: mpsc::UnboundedSender<CompactionEvent>,
         to_sweeper: Sender<Job>,
     ) -> Self {
         Self {
@@ -180,11 +173,10 @@ impl Applier {
             engines: DataPaths::of(config).engines(),
             flush_at_bytes: FLUSH_AT_LOG_BYTES.min(config.wal_segment_bytes as usize / 2),
             runtime: Handle::current(),
-            to_hasher,
             unflushed_bytes: 0,
             flush_requested_at: Instant::now(),
             to_sweeper,
-            compaction_job_number: 0,
+            compaction_hash: None,
             compaction_began: None,
             is_engine_queue_empty: true,
             is_poisoned: false,
@@ -264,6 +256,7 @@ impl Applier {
         failpoint::BEFORE_WRITEBACK_BUF.hit();
         self.publish(outcome, raft_may_have_more)?;
         failpoint::AFTER_WRITEBACK_BUF.hit();
+        prefetch::start_announced(&shared, &self.runtime, entries);
         self.flush_if_due()?;
         Ok(rest)
     }
@@ -328,10 +321,8 @@ impl Applier {
             let raise = tasks::raise_no_space(Arc::clone(shared), outcome.over_quota_request_ids);
             self.runtime.spawn(raise);
         }
-        if let Some(hash_job) = outcome.compaction_hash {
-            // The hash reads the whole store once, which would evict the clients' data from the block cache.
-            let hash_job = hash_job.map_snapshot(Snapshot::without_cache_fill);
-            let _ = self.to_hasher.send(CompactionEvent::Scheduled(hash_job));
+        if outcome.compaction_hash.is_some() {
+            self.compaction_hash = outcome.compaction_hash;
         }
         if outcome.removed_self {
             self.runtime.spawn(tasks::stop_removed(Arc::clone(shared)));
@@ -356,27 +347,19 @@ impl Applier {
         if self.compaction_began.is_none()
             && let Some(sweep) = self.machine.begin_sweep()
         {
-            self.compaction_job_number += 1;
-            self.compaction_began = Some(Instant::now());
-            let rows = self
-                .machine
-                .published()
-                .view
-                .snapshot()
-                .without_cache_fill();
+            let began = self.compaction_began.insert(Arc::new(Instant::now()));
             // Sending fails only if the sweeper has exited on an error, and then the node is already stopping.
             let _ = self.to_sweeper.send(Job {
+                hash: self.compaction_hash.take(),
                 sweep,
-                rows,
-                number: self.compaction_job_number,
+                began: Arc::downgrade(began),
             });
         }
     }
 
     /// Deletes the rows that the sweeper has found for one step of a compaction.
     fn apply_sweep(&mut self, deletion: DeletionStep) -> Result<(), state::Fatal> {
-        let is_current_job = self.compaction_job_number == deletion.job;
-        let Some(compaction_began) = self.compaction_began.filter(|_| is_current_job) else {
+        let Some(compaction_began) = deletion.job_began.upgrade() else {
             // A snapshot has replaced the state since the job began.
             return Ok(());
         };
@@ -413,8 +396,7 @@ impl Applier {
                 "compact-revision" = revision,
                 "finished scheduled compaction"
             );
-            // The hasher wakes the callers of a physical compaction, once it has stored the compaction's hash.
-            let _ = self.to_hasher.send(CompactionEvent::RowsDeleted(revision));
+            self.shared.compacted.send_replace(revision);
         }
         Ok(())
     }
@@ -521,11 +503,9 @@ impl Applier {
         self.report_applied(index, Vec::new(), is_urgent);
 
         let compact_revision = published.view.compact_revision();
-        // Callers may wait for a physical compaction that the snapshot already contains. The hasher wakes them.
+        // Callers may wait for a physical compaction that the snapshot already contains.
         if !self.machine.compaction_pending() {
-            let _ = self
-                .to_hasher
-                .send(CompactionEvent::RowsDeleted(compact_revision));
+            shared.compacted.send_replace(compact_revision);
         }
         if replaced.removed_self {
             self.runtime.spawn(tasks::stop_removed(Arc::clone(&shared)));

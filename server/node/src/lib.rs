@@ -16,7 +16,8 @@
 //! - `backend.rs` serves clients, and `peers.rs` serves other members.
 //! - `snapshots.rs` sends and receives snapshots, and `truncate.rs` truncates the WAL.
 //! - `corruption.rs` compares hashes between members, and `disk.rs` handles low disk space.
-//! - `sweeper.rs` finds the rows that a compaction deletes, and `hasher.rs` computes each compaction's hash.
+//! - `sweeper.rs` computes each compaction's hash, and finds the rows that the compaction deletes.
+//! - `prefetch.rs` reads the keys of an expired lease before apply needs them.
 //! - `pace.rs` slows background work, and `reclaim.rs` frees memory and old rows.
 //! - `compactor.rs` is auto-compaction, and `downgrade.rs` is the cluster downgrade.
 
@@ -35,7 +36,6 @@ mod downgrade;
 mod follow;
 mod force_new_cluster;
 mod guard;
-mod hasher;
 mod health;
 mod inbox;
 mod interceptor;
@@ -48,6 +48,7 @@ mod open;
 mod pace;
 mod peer_runtime;
 mod peers;
+mod prefetch;
 mod probes;
 mod raft;
 mod reads;

@@ -18,7 +18,7 @@ use engine::RocksEngine;
 use parking_lot::Mutex;
 use standby::{Role, Standby};
 use state::{Machine, Published};
-use tokio::{sync::mpsc, task::JoinSet};
+use tokio::task::JoinSet;
 use wal::{OsVfs, Reader, Wal};
 
 use crate::{
@@ -26,8 +26,7 @@ use crate::{
     apply::{self, Applier, ApplyInput},
     auth,
     backend::NodeBackend,
-    compactor, corruption, disk, downgrade, hasher, health, interceptor, log, open, peer_runtime,
-    peers,
+    compactor, corruption, disk, downgrade, health, interceptor, log, open, peer_runtime, peers,
     raft::{self, Outbox, Pending, Raft, RaftInput, RaftQueue},
     reclaim,
     security::MemberTls,
@@ -49,7 +48,6 @@ struct ThreadInputs {
     raft: Receiver<RaftInput>,
     apply: std::sync::mpsc::Receiver<ApplyInput>,
     sweep: Receiver<sweeper::Job>,
-    compactions: mpsc::UnboundedReceiver<hasher::CompactionEvent>,
 }
 
 /// What a member and a standby both begin with.
@@ -74,7 +72,6 @@ impl Core {
         // WAL, but would only delay apply. So apply gets a channel of the standard library.
         let (to_apply, apply) = std::sync::mpsc::channel();
         let (to_sweeper, sweep) = unbounded();
-        let (to_hasher, compactions) = mpsc::unbounded_channel();
 
         let authenticator = auth::Authenticator::from_config(config, self.machine.tokens())?;
         let budget = Budget::new(config.client_memory_bytes);
@@ -95,13 +92,8 @@ impl Core {
             to_raft,
             to_apply,
         }));
-        let applier = Applier::new(config, &shared, self.machine, to_hasher, to_sweeper);
-        let inputs = ThreadInputs {
-            raft,
-            apply,
-            sweep,
-            compactions,
-        };
+        let applier = Applier::new(config, &shared, self.machine, to_sweeper);
+        let inputs = ThreadInputs { raft, apply, sweep };
         Ok((Arc::new(Mutex::new(applier)), inputs))
     }
 }
@@ -192,7 +184,7 @@ impl Node {
             inputs.sweep,
         )?);
         let log = (wal, DataPaths::of(config).log);
-        let mut tasks = spawn_tasks(&shared, config, log, inputs.compactions);
+        let mut tasks = spawn_tasks(&shared, config, log);
         spawn_member_tasks(&mut tasks, &shared, config, disk_policy);
         tasks.spawn_on(health::ask_peers(Arc::clone(&shared)), &peer_runtime);
         Ok(Self {
@@ -249,7 +241,7 @@ impl Node {
         let _ = shared.site.standby.set(Arc::clone(&standby));
 
         let threads = spawn_apply_threads(&shared, applier, inputs.apply, inputs.sweep)?.into();
-        let mut tasks = spawn_tasks(&shared, config, files, inputs.compactions);
+        let mut tasks = spawn_tasks(&shared, config, files);
         let task_shared = Arc::clone(&shared);
         tasks.spawn(async move {
             let error = standby.run().await;
@@ -477,7 +469,6 @@ fn spawn_tasks(
     shared: &Arc<Shared>,
     config: &Config,
     (wal, folder): (Arc<Mutex<Wal<OsVfs>>>, PathBuf),
-    compactions: mpsc::UnboundedReceiver<hasher::CompactionEvent>,
 ) -> JoinSet<()> {
     let truncation = truncate::Policy {
         folder,
@@ -485,7 +476,6 @@ fn spawn_tasks(
         catch_up_entries: config.catch_up_entries,
     };
     let mut tasks = tasks::spawn(shared, config.progress_interval);
-    tasks.spawn(hasher::run(Arc::clone(shared), compactions));
     tasks.spawn(truncate::run(Arc::clone(shared), wal, truncation));
     interceptor::spawn(&mut tasks, shared, config);
     tasks.spawn(reclaim::run(Arc::clone(shared)));

@@ -7,6 +7,7 @@ use api::Caller;
 use budget::{Client, LARGE_RESPONSE_BYTES, ReadTurn};
 use bytes::Bytes;
 use mvcc::ReadBudget;
+use process::priority::in_background;
 use prost::Message;
 use proto::{
     etcdserverpb::{
@@ -277,7 +278,15 @@ impl NodeBackend {
             };
         // If the caller disconnects, the read continues and keeps its turn until it ends.
         let read = tokio::task::spawn_blocking(move || {
-            let response = request.read(&state, read_budget);
+            let read = move |request: R| {
+                let response = request.read(&state, read_budget);
+                (request, response)
+            };
+            let (request, response) = if turn.is_large() {
+                in_background("long-read", || read(request))
+            } else {
+                read(request)
+            };
             (request, turn, response)
         });
         let (request, turn, response) = read.await.map_err(|_| Error::Stopped)?;

@@ -114,6 +114,10 @@ async fn run(
     if config.client_memory_bytes == 0 {
         config.client_memory_bytes = budget::default_bytes();
     }
+    if config.cache_bytes == 0 {
+        config.cache_bytes = engine::default_cache_bytes(budget::cgroup_limit());
+    }
+    process::priority::in_background("engine-start", engine::start_background_threads)?;
 
     datadir::role::match_record_to_data(config)?;
     if standby::is_empty_beside_primary(config, || site::peer_client(config)).await? {

@@ -23,7 +23,7 @@ use tracing::{info, warn};
 
 use super::{
     backend::{NodeBackend, POLL_INTERVAL},
-    journal, peers, probes,
+    journal, peers, prefetch, probes,
     raft::{LeaseRequest, RaftInput},
     shared::{Shared, StopReason},
 };
@@ -100,7 +100,7 @@ async fn expire_leases(shared: Arc<Shared>) {
         };
 
         if !expired.is_empty() {
-            tokio::spawn(revoke_expired(Arc::clone(&shared), term, expired));
+            tokio::spawn(prefetch_and_revoke(Arc::clone(&shared), term, expired));
         }
     }
 }
@@ -111,6 +111,26 @@ async fn expire_leases(shared: Arc<Shared>) {
 /// safe: it is no longer the leader in either term, so raft drops the request.
 fn current_raft_term(shared: &Shared) -> u64 {
     shared.raft.term.load(Ordering::Acquire)
+}
+
+/// Revokes the small ones of these expired leases at once, and the large ones when their keys are prefetched.
+async fn prefetch_and_revoke(shared: Arc<Shared>, term: u64, mut expired: Vec<i64>) {
+    let large = prefetch::find_large(&shared, expired.clone()).await;
+    expired.retain(|id| !large.contains(id));
+    if !expired.is_empty() {
+        tokio::spawn(revoke_expired(Arc::clone(&shared), term, expired));
+    }
+    if large.is_empty() {
+        return;
+    }
+
+    let announcement = checkpoint_request(large.iter().map(|id| (*id, 0)).collect());
+    // Without the announcement, the other members only revoke more slowly.
+    let _ = tokio::join!(
+        propose_as_leader(&shared, term, announcement),
+        prefetch::run(Arc::clone(&shared), large.clone())
+    );
+    revoke_expired(shared, term, large).await;
 }
 
 /// Revokes leases that expired by the clock of the leader of `term`, if this member still is that leader.

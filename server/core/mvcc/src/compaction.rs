@@ -174,8 +174,11 @@ impl<S: Read> CompactionHash<S> {
     /// pause the thread.
     ///
     /// # Errors
-    /// An engine error, or damage.
-    pub fn compute(self, mut on_row: impl FnMut(usize)) -> Result<KeyValueHash, Error> {
+    /// An engine error, damage, or the error with which `on_row` ends the job.
+    pub fn compute<E: From<Error>>(
+        self,
+        mut on_row: impl FnMut(usize) -> Result<(), E>,
+    ) -> Result<KeyValueHash, E> {
         let rows = &self.view.snapshot;
         let upper = Revision::start(self.revision + 1).encode();
         let superseded =
@@ -183,7 +186,8 @@ impl<S: Read> CompactionHash<S> {
         let has_surviving_rows = self.has_surviving_rows()?;
 
         let mut hasher = Hasher::new(self.previous_compaction, self.revision);
-        let mut cursor = rows.scan(Family::Key, b"", Some(&upper))?;
+        let cursor = rows.scan(Family::Key, b"", Some(&upper));
+        let mut cursor = cursor.map_err(Error::from)?;
         while cursor.is_valid() {
             let key = cursor.key();
             let value = cursor.value();
@@ -196,8 +200,8 @@ impl<S: Read> CompactionHash<S> {
             if !is_filtered_out {
                 hasher.add(row_key, key, value);
             }
-            on_row(key.len() + value.len());
-            cursor.next()?;
+            on_row(key.len() + value.len())?;
+            cursor.next().map_err(Error::from)?;
         }
 
         let hash = hasher.finish();
@@ -228,19 +232,19 @@ impl<S: Read> CompactionHash<S> {
 }
 
 /// Finds the versions written by revision `compacted` and superseded by revision `until`. `on_row` gets the size of
-/// each row that is read, and may pause the thread.
-pub(crate) fn find_superseded<R: Read>(
+/// each row that is read, and may pause the thread or end the search.
+pub(crate) fn find_superseded<R: Read, E: From<Error>>(
     rows: &R,
     until: i64,
     compacted: i64,
-    mut on_row: impl FnMut(usize),
-) -> Result<FxHashSet<Revision>, Error> {
+    mut on_row: impl FnMut(usize) -> Result<(), E>,
+) -> Result<FxHashSet<Revision>, E> {
     let mut found = FxHashSet::default();
     if compacted < 0 {
         // Nothing is compacted yet. Skip the scan: the history is at its longest before the first compaction.
         return Ok(found);
     }
-    let mut cursor = rows.scan(Family::History, b"", None)?;
+    let mut cursor = rows.scan(Family::History, b"", None).map_err(Error::from)?;
     while cursor.is_valid() {
         let key = cursor.key();
         let value = cursor.value();
@@ -250,8 +254,8 @@ pub(crate) fn find_superseded<R: Read>(
         {
             found.insert(superseded);
         }
-        on_row(key.len() + value.len());
-        cursor.next()?;
+        on_row(key.len() + value.len())?;
+        cursor.next().map_err(Error::from)?;
     }
     Ok(found)
 }

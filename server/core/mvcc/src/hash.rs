@@ -90,7 +90,8 @@ impl<S: Read> View<S> {
         let all_keys = KeyRange::new(b"", &[0]);
         let any_alive = self.reader().count(all_keys, revision)? > 0;
         let superseded_by = if any_alive { revision } else { compacted };
-        let superseded = find_superseded(&self.snapshot, superseded_by, compacted, |_row_size| {})?;
+        let on_row = |_row_size| Ok::<_, Error>(());
+        let superseded = find_superseded(&self.snapshot, superseded_by, compacted, on_row)?;
 
         let mut hasher = Hasher::new(compacted, revision);
         let upper = Revision::start(revision + 1).encode();

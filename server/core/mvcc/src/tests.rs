@@ -843,7 +843,7 @@ impl Harness {
         );
 
         if let Some(hash_job) = committed.compaction_hash {
-            let computed = hash_job.compute(|_row_size| {}).unwrap();
+            let computed = hash_job.compute(|_row_size| Ok::<_, Error>(())).unwrap();
             let expected_hash = self
                 .model
                 .hashes

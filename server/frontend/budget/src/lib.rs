@@ -42,7 +42,7 @@ use std::{error::Error, sync::Arc};
 use self::{connections::Connections, pool::Pool, run_queues::RunQueues};
 pub use self::{
     connections::{Client, Connection, OpenCall, UnreadResponse},
-    machine::default_bytes,
+    machine::{cgroup_limit, default_bytes},
     pool::Held,
     reads::ReadTurn,
     requests::{ArrivingRequest, BlockedRequest, MIN_COUNTED_OPERATIONS},

@@ -17,8 +17,18 @@ pub fn default_bytes() -> u64 {
     (usable / DEFAULT_DIVISOR).max(MIN_DEFAULT_BYTES)
 }
 
+/// The memory limit of this process's cgroup, if it is known and lower than the machine's memory.
+pub fn cgroup_limit() -> Option<u64> {
+    let (machine, limit) = machine_bytes_and_limit().ok()?;
+    (limit < machine).then_some(limit)
+}
+
 /// The machine's memory, or the limit of this process's cgroup if that is lower.
 fn usable_bytes() -> Result<u64, sysinfo::Error> {
+    machine_bytes_and_limit().map(|(machine, limit)| machine.min(limit))
+}
+
+fn machine_bytes_and_limit() -> Result<(u64, u64), sysinfo::Error> {
     let mut system = System::new()?;
     system.refresh_memory();
     let pid = Pid::from_u32(std::process::id());
@@ -33,7 +43,7 @@ fn usable_bytes() -> Result<u64, sysinfo::Error> {
         .process(pid)
         .and_then(Process::cgroup_limits)
         .map_or(u64::MAX, |cgroup| cgroup.total_memory);
-    Ok(limit.min(system.total_memory()))
+    Ok((system.total_memory(), limit))
 }
 
 #[cfg(test)]

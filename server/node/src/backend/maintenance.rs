@@ -46,7 +46,8 @@ impl NodeBackend {
         let compute_hash = move |published: &Published<Snapshot>| {
             // The hash reads the whole store, which would evict the clients' data from the block cache.
             let view = published.view.map_snapshot(Snapshot::without_cache_fill);
-            view.hash_kv(revision).map(|hash| (hash, view.revision()))
+            let hash = process::priority::in_background("hash", || view.hash_kv(revision));
+            hash.map(|hash| (hash, view.revision()))
         };
         let thread = self.take_read_thread(Client::SERVER).await?;
         let (hash, current_revision) = self
@@ -64,6 +65,12 @@ impl NodeBackend {
 
 /// Rewrites the engine's files, and subtracts the reclaimed space from the database size.
 async fn defragment(shared: Arc<Shared>) -> Result<(), Error> {
+    // People compact and defragment in one go, and the rows of that compaction are what they want to be rid of.
+    let scheduled = shared.published.load().view.compact_revision();
+    let mut compacted = shared.compacted.subscribe();
+    let finished = compacted.wait_for(|revision| *revision >= scheduled);
+    finished.await.map(drop).map_err(|_| Error::Stopped)?;
+
     let engine = shared.engine.load_full();
     let counters = &shared.counters;
     let began = Instant::now();

@@ -32,7 +32,7 @@ pub(crate) async fn stream_database(
     let shared = Arc::clone(shared);
     let (chunks, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let (length_sender, length_receiver) = oneshot::channel();
-    tokio::task::spawn_blocking(move || {
+    let export = move || {
         let _permit = permit;
         let began = Instant::now();
         let view = published.view.map_snapshot(Snapshot::without_cache_fill);
@@ -53,7 +53,8 @@ pub(crate) async fn stream_database(
             ChunkWriter::new(&chunks).paced(&shared),
         );
         report_result(&shared, &chunks, began, written);
-    });
+    };
+    tokio::task::spawn_blocking(|| process::priority::in_background("export", export));
     let bytes = length_receiver.await.map_err(io::Error::other)??;
     Ok(DatabaseStream {
         bytes,

@@ -28,6 +28,8 @@ pub struct DataPaths {
     pub folder: PathBuf,
     /// The WAL folder.
     pub log: PathBuf,
+    /// The block cache of the engines; 0 is the engine's default.
+    cache_bytes: usize,
 }
 
 impl DataPaths {
@@ -36,6 +38,7 @@ impl DataPaths {
         Self {
             folder: config.data_dir.join(MEMBER_FOLDER),
             log: log_folder(config),
+            cache_bytes: config.cache_bytes,
         }
     }
 
@@ -46,7 +49,10 @@ impl DataPaths {
 
     /// Access to the member's current storage engine, and to those that are being built or were replaced.
     pub fn engines(&self) -> Engines {
-        Engines::new(self.engine())
+        match self.cache_bytes {
+            0 => Engines::new(self.engine()),
+            bytes => Engines::new(self.engine()).with_cache(bytes),
+        }
     }
 
     /// The folder of the engines.

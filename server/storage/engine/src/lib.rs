@@ -48,6 +48,6 @@ pub use files::{Checkpoint, complete_checkpoint, is_checkpoint_file};
 pub use layout::{
     FORMAT_VERSION, OpenError, check, clear, exists, forget_owner, owner, record_owner, spare_bytes,
 };
-pub use options::{MEMTABLE_BYTES, Options};
+pub use options::{MEMTABLE_BYTES, Options, default_cache_bytes, start_background_threads};
 pub use rocks::RocksEngine;
 pub use snapshot::RocksSnapshot;

@@ -1,14 +1,17 @@
 //! All tuning of RocksDB.
 
-use mvcc::Family;
+use mvcc::{EngineError, Family};
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType,
+    BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, Env,
 };
 
 use crate::backlog::STOP_BACKLOG;
 
-/// The default size of the block cache.
+/// The default size of the block cache, unless a limit of the memory allows more.
 const DEFAULT_CACHE_BYTES: usize = 64 << 20;
+/// The cache takes the limit of the memory divided by this. The kernel's cache holds the files compressed, and so makes
+/// more of the rest.
+const MEMORY_LIMIT_PER_CACHE_BYTE: u64 = 16;
 /// Bytes of the memtables of all families together; past it RocksDB flushes all families.
 pub const MEMTABLE_BYTES: usize = 64 << 20;
 /// Writes slow down when all but one of this many memtables of a family wait for their flush, and stop when all do.
@@ -22,7 +25,7 @@ const HISTORY_FILES_PER_MERGE: i32 = 12;
 /// The further options of the index of changes. Its three kinds of rows grow at three places, so each new file spans
 /// all rows of the later kinds.
 /// - Each kind gets files of its own. The first, which is the largest, is then never rewritten.
-/// - The first level below 0 has 8 MiB instead of 256, because each merge rewrites the other kinds in it.
+/// - The first level below 0 has only 8 MiB, because each merge rewrites the other kinds in it.
 const CHANGE_INDEX_OPTIONS: &str = "sst_partitioner_factory={id=SstPartitionerFixedPrefixFactory;length=1};\
     max_bytes_for_level_base=8M";
 /// The size of the Bloom filters. More bits would cost more than the reads that they save.
@@ -33,9 +36,14 @@ const MEMTABLE_FILTER_RATIO: f64 = 0.005;
 /// - Blocks of deleted files leave the cache. They would otherwise fill it, however small the store is.
 /// - An insert into a memtable searches from the previous one, because the rows of a write are sorted.
 /// - A memtable is flushed at 1000 range tombstones, because the first read after each new one sorts them all.
+/// - The first level below 0 has 64 MiB instead of 256. A merge of level 0 rewrites all of it, also for a few new rows.
+/// - RocksDB rewrites each new file of the last level for what only old snapshots needed. That waits for 15 minutes, in
+///   which Kubernetes' compactions replace most files of family `key` anyway.
 const OPTIONS_AS_TEXT: &str = "uncache_aggressiveness=300;\
     memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.0;\
-    memtable_max_range_deletions=1000";
+    memtable_max_range_deletions=1000;\
+    max_bytes_for_level_base=64M;\
+    bottommost_file_compaction_delay=900";
 /// The block size of the families that are read in long scans. A list of 1000 keys crosses a quarter as many blocks as
 /// with RocksDB's 4 KiB, and each block costs a search and a cache lookup.
 const SCANNED_BLOCK_BYTES: usize = 16 << 10;
@@ -83,10 +91,28 @@ impl Default for Options {
     }
 }
 
-/// The options of the database and of each family. With `direct_io`, flushes and merges bypass the page cache.
+/// The size of the block cache of a member with this limit of its memory. Without a limit, the machine's memory may be
+/// meant for other programs.
+pub fn default_cache_bytes(memory_limit: Option<u64>) -> usize {
+    let share = memory_limit.unwrap_or(0) / MEMORY_LIMIT_PER_CACHE_BYTE;
+    DEFAULT_CACHE_BYTES.max(share as usize)
+}
+
+/// Starts the threads that flush and merge the files of all engines. They inherit the priority of the calling thread.
+/// Without this call, the first engine starts them when it is opened.
+///
+/// # Errors
+/// RocksDB has no environment.
+pub fn start_background_threads() -> Result<(), EngineError> {
+    let mut environment = Env::new().map_err(|cause| EngineError::new("start threads", cause))?;
+    environment.set_high_priority_background_threads(1);
+    environment.set_low_priority_background_threads(BACKGROUND_JOBS - 1);
+    Ok(())
+}
+
+/// The options of the database and of each family.
 pub(crate) fn database_options(
     options: &Options,
-    direct_io: bool,
 ) -> (rocksdb::Options, Vec<ColumnFamilyDescriptor>) {
     let mut db_options = rocksdb::Options::default();
     db_options.set_atomic_flush(true);
@@ -94,10 +120,9 @@ pub(crate) fn database_options(
     db_options.set_max_open_files(options.max_open_files.unwrap_or(unlimited));
     db_options.set_db_write_buffer_size(MEMTABLE_BYTES);
     db_options.set_max_background_jobs(BACKGROUND_JOBS);
-    db_options.set_use_direct_io_for_flush_and_compaction(direct_io);
     db_options.set_writable_file_max_buffer_size(DISK_WRITE_BYTES);
     db_options.set_compaction_readahead_size(DISK_READ_BYTES);
-    db_options.set_bytes_per_sync(1 << 20);
+    db_options.set_bytes_per_sync(DISK_WRITE_BYTES);
     db_options.set_auto_tuned_ratelimiter(
         BACKGROUND_BYTES_PER_SECOND,
         REFILL_PERIOD_MICROS,
@@ -183,6 +208,13 @@ fn family_options(family: Family, cache: &Cache) -> rocksdb::Options {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cache_grows_with_the_memory_limit() {
+        let limits = [None, Some(256 << 20), Some(1 << 30), Some(8 << 30)];
+        let mib = limits.map(|limit| default_cache_bytes(limit) >> 20);
+        assert_eq!(mib, [64, 64, 64, 512]);
+    }
 
     #[test]
     fn text_options_are_valid() {

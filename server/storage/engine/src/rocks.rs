@@ -202,8 +202,7 @@ impl RocksEngine {
         lock_file: Option<File>,
         options: &Options,
     ) -> Result<Self, OpenError> {
-        let direct_io = false;
-        let (db_options, families) = database_options(options, direct_io);
+        let (db_options, families) = database_options(options);
         let error_if_log_exists = false;
         let db =
             DB::open_cf_descriptors_read_only(&db_options, &path, families, error_if_log_exists)
@@ -234,14 +233,7 @@ impl RocksEngine {
     fn open_database(path: PathBuf, options: &Options) -> Result<Self, OpenError> {
         manifest::truncate_torn_end(&path)
             .map_err(layout::io_error("repair the manifest in", &path))?;
-        // Try direct I/O first, which keeps flushes and merges out of the page cache and out of the way of the raft
-        // log's syncs. If the file system refuses it, open again without.
-        let db = match open(&path, options, true) {
-            // The pattern matches both "Direct I/O" and "direct I/O".
-            Err(cause) if cause.to_string().contains("irect I/O") => open(&path, options, false),
-            opened => opened,
-        };
-        let db = db.map_err(open_error(&path))?;
+        let db = open(&path, options).map_err(open_error(&path))?;
         let location = Location::Writable(path);
         Ok(Self::new(db, location))
     }
@@ -386,8 +378,8 @@ pub(crate) fn family_properties(db: &DB, property: &str) -> impl Iterator<Item =
     })
 }
 
-fn open(path: &Path, options: &Options, direct_io: bool) -> Result<DB, rocksdb::Error> {
-    let (mut db_options, families) = database_options(options, direct_io);
+fn open(path: &Path, options: &Options) -> Result<DB, rocksdb::Error> {
+    let (mut db_options, families) = database_options(options);
     db_options.create_if_missing(true);
     db_options.create_missing_column_families(true);
     trash::limit_deletions(&mut db_options, path);

@@ -344,6 +344,8 @@ flags! {
             "Size of one write-ahead log (WAL) file, in bytes.";
         "cairn-client-memory-bytes" Uint, "0", Works,
             "Memory budget in bytes for pending requests, responses and watch events; 0 means a quarter of the available memory.";
+        "cairn-cache-bytes" Uint, "0", Works,
+            "Memory in bytes for the storage engine's cache; 0 means a sixteenth of the container's memory limit, and 64 MiB at least or without a limit.";
         "cairn-drain-when-unhealthy" Bool, "true", Works,
             "Send clients to the other members while this member is much slower than they are, cut off, or short of disk space.";
         "cairn-allow-weaker-tls" Bool, "false", Works,

@@ -28,6 +28,8 @@ const RECOMMENDED_MAX_REQUEST_BYTES: usize = 10 << 20;
 const SEGMENT_BYTES_RANGE: RangeInclusive<u64> = (64 << 10)..=(1 << 30);
 /// The smallest memory budget for clients. A smaller one would not hold one large request and its response.
 const MIN_CLIENT_MEMORY: u64 = 64 << 20;
+/// The smallest cache of the engine. A smaller one would not hold the indexes of its files.
+const MIN_CACHE_BYTES: usize = 8 << 20;
 
 /// The names of two flags that belong together: if the first is set, the second must be set too.
 const LISTEN_CLIENT: &str = "listen-client-urls";
@@ -128,6 +130,8 @@ pub struct Config {
     /// The approximate memory budget for pending requests and for buffered responses and events. 0 means a quarter of
     /// the available memory.
     pub client_memory_bytes: u64,
+    /// The size of the storage engine's block cache. 0 means that it follows the limit of the memory.
+    pub cache_bytes: usize,
     /// etcd's feature gates: name, stage, and whether the gate is enabled.
     pub feature_gates: Vec<(&'static str, &'static str, bool)>,
     /// Whether the member compares its keys with those of other members before it serves clients.
@@ -323,6 +327,7 @@ impl Config {
             catch_up_entries: flags.number("snapshot-catchup-entries")?,
             wal_segment_bytes: read_segment_bytes(flags)?,
             client_memory_bytes: read_client_memory(flags)?,
+            cache_bytes: read_cache_bytes(flags)?,
             oidc_file: flags.path("cairn-oidc-file"),
             limits_file: flags.path("cairn-limits-file"),
             audit: Audit::from_flags(flags)?,
@@ -614,6 +619,17 @@ fn read_client_memory(flags: &FlagValues<'_>) -> Result<u64, Error> {
         _ => Err(Error::Invalid(format!(
             "--cairn-client-memory-bytes is {bytes}; give at least {MIN_CLIENT_MEMORY}, or 0 for a \
              quarter of the available memory"
+        ))),
+    }
+}
+
+fn read_cache_bytes(flags: &FlagValues<'_>) -> Result<usize, Error> {
+    let bytes = flags.number("cairn-cache-bytes")?;
+    match bytes {
+        0 | MIN_CACHE_BYTES.. => Ok(bytes),
+        _ => Err(Error::Invalid(format!(
+            "--cairn-cache-bytes is {bytes}; give at least {MIN_CACHE_BYTES}, or 0 for a size that \
+             follows the memory limit"
         ))),
     }
 }

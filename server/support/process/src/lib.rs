@@ -1,7 +1,7 @@
 //! What every command of `cairn` needs of its process.
 //!
-//! Owns: exit codes, the runtime and signals of a command, the limit of open files, the allocator, profiles, and the
-//! notification of systemd.
+//! Owns: exit codes, the runtime and signals of a command, the limit of open files, the allocator, profiles, the
+//! priority of background threads, and the notification of systemd.
 //!
 //! Must never know: which command runs.
 //!
@@ -10,6 +10,7 @@
 pub mod allocator;
 pub mod command;
 pub mod files;
+pub mod priority;
 pub mod profile;
 pub mod signals;
 pub mod systemd;

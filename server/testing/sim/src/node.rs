@@ -751,7 +751,7 @@ impl Node {
         }
         let hash = outcome
             .compaction_hash
-            .map(|hash| hash.compute(drop).unwrap());
+            .map(|hash| hash.compute(|_| Ok::<_, mvcc::Error>(())).unwrap());
 
         let mut member_changes = Vec::new();
         for change in outcome.conf_changes {
