@@ -69,6 +69,7 @@ NEEDS = $(CROSS_NEEDS) $(call needs_of,advisories,rust disk=5) \
 	$(call needs_of,images dist,workspace go images) \
 	$(call needs_of,dist,bookworm command=dpkg-shlibdeps:dpkg-dev command=ssh-keygen:openssh-client) \
 	$(call needs_of,bench bench-foreign bench-client scale,workspace go command=strace) \
+	$(call needs_of,bench,$(if $(filter --kubernetes,$(BENCH)),command=fincore:util-linux-extra)) \
 	$(call needs_of,pictures,command=gnuplot:gnuplot-nox) \
 	$(call needs_of,screenshots,workspace go browser) \
 	$(call needs_of,record,workspace go history) \
@@ -248,7 +249,7 @@ BENCH = --keep e2e/bench/results/$(shell uname -m)-$(shell nproc)-cores.txt
 .PHONY: bench-client
 bench-client: rocksdb
 	@mkdir -p e2e/bench/results
-	.ci/tools etcd newest etcdctl etcdutl benchmark clients/go-steady $(if $(filter --kubernetes,$(BENCH)),node kubeload) \
+	.ci/tools etcd newest etcdctl etcdutl benchmark clients/go-steady $(if $(filter --kubernetes,$(BENCH)),kubeload) \
 		$(if $(filter --before,$(BENCH)),cairn-optimized-$(firstword $(shell .ci/previous list)))
 	cargo build $(CARGO_FLAGS) $(AS_IN_TESTS) --bin bench --config profile.dev.package.e2e.opt-level=3 \
 		--config profile.dev.package.e2e.codegen-units=1

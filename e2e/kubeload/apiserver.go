@@ -1,136 +1,137 @@
 package main
 
 import (
-	"bytes"
+	"context"
 	"crypto/tls"
 	"crypto/x509"
-	"embed"
-
 	"fmt"
-	"io"
-	"net/http"
+	"math"
 	"os"
 	"path/filepath"
-	"text/template"
+	"strings"
 	"time"
 
-	"google.golang.org/protobuf/encoding/protowire"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
 )
 
-// The API server must be ready within this time, and answer each request within it.
-const apiTimeout = 4 * time.Minute
+const (
+	apiServerCount = 3
+	// The defaults of the API server.
+	eventTTL       = time.Hour
+	eventsPerLease = 1000
+)
 
-//go:embed objects
-var objectFiles embed.FS
-
-// The bodies of all requests, by file name.
-var objects = template.Must(template.ParseFS(objectFiles, "objects/*"))
-
-// An apiServer is a client of kube-apiserver.
+// An apiServer has a connection for each resource. All of them go to one member, as kubeadm arranges it.
 type apiServer struct {
-	url    string
-	client *http.Client
+	connections map[*resource]*grpc.ClientConn
+	// The lease of the next event, and how many more events it takes.
+	lease      *lease
+	freeEvents int
 }
 
-// A request to the API server.
-type apiRequest struct {
-	method, path string
-	// The component that sends it. The API server stores that name in the object's managed fields.
-	component string
-	// The file in `objects` with the body, if it has one, and the values for that template.
-	body   string
-	values any
+// A lease exists once `granted` is closed.
+type lease struct {
+	granted chan struct{}
+	id      int64
 }
 
-// The part of a response that later requests need: the first field for an object, and the second for a list.
-type objectMeta struct {
-	ResourceVersion string
-	Continue        string
-}
-
-// loadTLS reads ca.crt, and the certificate and key of this name.
-func loadTLS(pki, name string) (*tls.Config, error) {
-	pair, err := tls.LoadX509KeyPair(filepath.Join(pki, name+".crt"), filepath.Join(pki, name+".key"))
-	if err != nil {
-		return nil, err
-	}
-	authority, err := os.ReadFile(filepath.Join(pki, "ca.crt"))
-	if err != nil {
-		return nil, err
-	}
+// connect returns a connection of the API server with this number.
+func connect(s settings, number int) *grpc.ClientConn {
+	pair, err := tls.LoadX509KeyPair(filepath.Join(s.pki, "client.crt"), filepath.Join(s.pki, "client.key"))
+	check(err)
+	authority, err := os.ReadFile(filepath.Join(s.pki, "ca.crt"))
+	check(err)
 	config := &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: x509.NewCertPool()}
 	config.RootCAs.AppendCertsFromPEM(authority)
-	return config, nil
+
+	members := strings.Split(s.endpoints, ",")
+	connection, err := grpc.NewClient(members[number%len(members)],
+		grpc.WithTransportCredentials(credentials.NewTLS(config)),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)))
+	check(err)
+	return connection
 }
 
-// connectToAPIServer waits until the API server is ready.
-func connectToAPIServer(url, pki string) (*apiServer, error) {
-	config, err := loadTLS(pki, "admin")
-	if err != nil {
-		return nil, err
+func newAPIServer(s settings, number int) *apiServer {
+	// The API servers of a real cluster have started at different times, so their leases do not fill up together.
+	a := &apiServer{connections: map[*resource]*grpc.ClientConn{}, freeEvents: eventsPerLease * (number + 1) / apiServerCount}
+	for _, r := range resources {
+		a.connections[r] = connect(s, number)
 	}
-	transport := &http.Transport{TLSClientConfig: config, MaxIdleConnsPerHost: workerCount, DisableCompression: true}
-	api := &apiServer{url, &http.Client{Transport: transport, Timeout: apiTimeout}}
+	return a
+}
 
-	for began := time.Now(); ; time.Sleep(time.Second) {
-		err := api.send(apiRequest{method: "GET", path: "/readyz"}, nil)
-		if err == nil || time.Since(began) > apiTimeout {
-			return api, err
-		}
+// leaseOfNextEvent also returns whether the lease is new. The caller must then grant it.
+func (a *apiServer) leaseOfNextEvent() (l *lease, isNew bool) {
+	isNew = a.lease == nil || a.freeEvents == 0
+	if isNew {
+		a.lease = &lease{granted: make(chan struct{})}
+	}
+	if a.freeEvents == 0 {
+		a.freeEvents = eventsPerLease
+	}
+	a.freeEvents--
+	return a.lease, isNew
+}
+
+func (a *apiServer) grant(ctx context.Context, l *lease, ttl time.Duration) error {
+	defer close(l.granted)
+	response, err := pb.NewLeaseClient(a.connections[events]).LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: int64(ttl.Seconds())})
+	l.id = response.GetID()
+	return err
+}
+
+// operation returns the put or the deletion of a request.
+func (r request) operation(leaseID int64) *pb.RequestOp {
+	if r.verb == remove {
+		return &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: r.object.key}}}
+	}
+	put := &pb.PutRequest{Key: r.object.key, Value: r.object.newValue(), Lease: leaseID}
+	return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}}
+}
+
+// recordWrite notes that the store has applied the request at this revision.
+func (r request) recordWrite(revision int64) {
+	r.object.revision = revision
+	if r.verb == remove {
+		r.object.revision = 0
 	}
 }
 
-// send fails unless the request succeeds. It fills in `meta`, if that is not nil.
-func (api *apiServer) send(r apiRequest, meta *objectMeta) error {
-	var body bytes.Buffer
-	if r.body != "" {
-		if err := objects.ExecuteTemplate(&body, r.body, r.values); err != nil {
-			return err
-		}
+// write changes an object if it still has the revision of its last write. So a lost write does not go unnoticed.
+func (a *apiServer) write(ctx context.Context, r request, leaseID int64) (revision int64, err error) {
+	o := r.object
+	txn := &pb.TxnRequest{
+		Compare: []*pb.Compare{{Key: o.key, Target: pb.Compare_MOD, TargetUnion: &pb.Compare_ModRevision{ModRevision: o.revision}}},
+		Success: []*pb.RequestOp{r.operation(leaseID)},
 	}
-	request, err := http.NewRequest(r.method, api.url+r.path, &body)
-	if err != nil {
-		return err
+	if o.revision != 0 {
+		txn.Failure = []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: o.key}}}}
 	}
-	request.Header.Set("User-Agent", r.component)
-	request.Header.Set("Content-Type", "application/json")
-	if r.method == "PATCH" {
-		request.Header.Set("Content-Type", "application/strategic-merge-patch+json")
-	}
-	request.Header.Set("Accept", "application/vnd.kubernetes.protobuf, */*")
 
-	response, err := api.client.Do(request)
+	response, err := pb.NewKVClient(a.connections[o.resource]).Txn(ctx, txn)
 	if err != nil {
-		return err
+		return 0, err
 	}
-	defer response.Body.Close()
-	content, err := io.ReadAll(response.Body)
-	if err != nil {
-		return err
+	if !response.Succeeded {
+		return 0, fmt.Errorf("%s does not have the revision %d of its last write", o.key, o.revision)
 	}
-	if response.StatusCode >= http.StatusMultipleChoices {
-		return fmt.Errorf("%s %s: %s: %q", r.method, r.path, response.Status, content)
-	}
-	if meta != nil {
-		// The response is a magic number and an envelope. Its field 2 is the object, whose field 1 is the metadata.
-		metadata := protobufField(protobufField(bytes.TrimPrefix(content, []byte("k8s\x00")), 2), 1)
-		meta.ResourceVersion = string(protobufField(metadata, 6))
-		meta.Continue = string(protobufField(metadata, 3))
-	}
-	return nil
+	r.recordWrite(response.Header.Revision)
+	return response.Header.Revision, nil
 }
 
-// protobufField returns the bytes of a message's field, or nil. With JSON, the API server would take minutes for a list.
-func protobufField(message []byte, wanted protowire.Number) []byte {
-	for {
-		number, _, length := protowire.ConsumeField(message)
-		if length < 0 {
-			return nil
-		}
-		if number == wanted {
-			content, _ := protowire.ConsumeBytes(message[protowire.SizeTag(number):])
-			return content
-		}
-		message = message[length:]
+func (a *apiServer) read(ctx context.Context, o *object) error {
+	response, err := pb.NewKVClient(a.connections[o.resource]).Range(ctx, &pb.RangeRequest{Key: o.key})
+	if err == nil && (len(response.Kvs) != 1 || len(response.Kvs[0].Value) != o.bytes) {
+		return fmt.Errorf("%s is missing, or has another value", o.key)
 	}
+	return err
+}
+
+func prefixEnd(prefix string) []byte {
+	end := []byte(prefix)
+	end[len(end)-1]++
+	return end
 }

@@ -1,114 +1,63 @@
-// Kubeload records what the API server of a large Kubernetes cluster sends to its store, and replays that on any store.
-// `bench --kubernetes` runs it.
+// Kubeload sends a store what the three API servers of a large Kubernetes send. `bench --kubernetes` runs it.
 //
-//   - `kubeload record` acts as the cluster (cluster.go), and as a proxy between API server and store (proxy.go).
-//   - `kubeload replay` sends the recording to a store (replay.go), as many tenants (tenant.go), in laps (laps.go).
-//   - `kubeload large-objects` writes a recording of large values, and `kubeload flood` is a tenant without a pace (generated.go).
+// Start reading in cluster.go, which says what the cluster stores and does. fill.go writes the cluster's past, and run.go
+// sends its present. apiserver.go makes the requests, watch.go receives the events, and lists.go reads the pods.
 package main
 
 import (
 	"bufio"
 	"encoding/json"
-	"errors"
 	"flag"
 	"fmt"
 	"log"
 	"os"
 	"runtime/debug"
-	"strings"
 	"time"
 )
 
+// The settings are the flags of the program.
+type settings struct {
+	endpoints, pki string
+	nodes          int
+	length         time.Duration
+	maxSlowShare   float64
+	sendsLists     bool
+}
+
+// main fills the store, and prints "filled". After a line of standard input it runs the cluster, and prints the figures
+// as JSON.
 func main() {
 	log.SetFlags(0)
 	log.SetPrefix("kubeload: ")
-	commands := map[string]func([]string) error{"record": runRecord, "replay": runReplay, "large-objects": runLargeObjects, "flood": runFlood}
-	if len(os.Args) < 2 || commands[os.Args[1]] == nil {
-		log.Fatal("usage: kubeload record|replay|large-objects|flood [flags]")
-	}
-	if err := commands[os.Args[1]](os.Args[2:]); err != nil {
-		log.Fatal(err)
-	}
-}
+	var s settings
+	flag.StringVar(&s.endpoints, "endpoints", "", "host and port of each member, separated by commas")
+	flag.StringVar(&s.pki, "pki", "", "the folder with ca.crt, client.crt and client.key")
+	flag.IntVar(&s.nodes, "nodes", 5000, "the size of the cluster")
+	flag.DurationVar(&s.length, "length", compactionInterval, "how long the cluster runs")
+	flag.Float64Var(&s.maxSlowShare, "max-slow-share", 1, "end early when this share of all planned writes was slow")
+	flag.BoolVar(&s.sendsLists, "lists", false, "send only the lists; the program starts itself with this flag")
+	flag.Parse()
 
-// runRecord prints the URL of its proxy. The caller starts the API server on it, and then writes that server's URL to
-// standard input.
-func runRecord(arguments []string) error {
-	flags := flag.NewFlagSet("record", flag.ExitOnError)
-	store := flags.String("store", "", "the host and port of an empty store")
-	pki := flags.String("pki", "", "the folder with ca.crt, admin.crt and admin.key of the API server")
-	nodes := flags.Int("nodes", 0, "the number of nodes")
-	length := flags.Duration("length", 0, "how long the filled cluster is recorded")
-	output := flags.String("output", "", "the file of the recording")
-	if err := flags.Parse(arguments); err != nil {
-		return err
-	}
-
-	proxy, proxyURL, err := startProxy(*store)
-	if err != nil {
-		return err
-	}
-	fmt.Println(proxyURL)
-	input := bufio.NewScanner(os.Stdin)
-	if !input.Scan() {
-		return errors.New("standard input ended before the URL of the API server")
-	}
-	api, err := connectToAPIServer(input.Text(), *pki)
-	if err != nil {
-		return err
-	}
-
-	cluster := newCluster(api, *nodes)
-	log.Printf("creating %d nodes and %d pods", *nodes, *nodes*podsPerNode)
-	if err := cluster.fill(); err != nil {
-		return err
-	}
-	if err := proxy.recordObjects(); err != nil {
-		return err
-	}
-	log.Printf("recording %v of the cluster's time", *length)
-	if err := cluster.run(*length, proxy.setClock); err != nil {
-		return err
-	}
-	return proxy.finish(*length).save(*output)
-}
-
-// runReplay fills the store, and prints "filled". For each line of standard input, such as "10s" or "10s compact", it
-// then replays that much of the cluster's time, and prints the turn's figures as JSON.
-func runReplay(arguments []string) error {
-	flags := flag.NewFlagSet("replay", flag.ExitOnError)
-	store := addTargetFlags(flags)
-	file := flags.String("recording", "", "the file of the recording")
-	tenants := flags.Int("tenants", 1, "how many times the recording runs at once")
-	history := flags.Duration("history", 0, "the cluster's time before the first turn")
-	if err := flags.Parse(arguments); err != nil {
-		return err
-	}
-
-	recorded, err := loadRecording(*file)
-	if err != nil {
-		return err
-	}
-	replay, err := newReplay(recorded, store, *tenants)
-	if err != nil {
-		return err
-	}
 	// The generator has one core, and its garbage collector would count as latency of the store.
 	debug.SetGCPercent(400)
-	replay.fill(*history)
-	fmt.Println("filled")
-
 	output := json.NewEncoder(os.Stdout)
-	input := bufio.NewScanner(os.Stdin)
-	for input.Scan() {
-		text, compacts := strings.CutSuffix(input.Text(), " compact")
-		length, err := time.ParseDuration(text)
-		if err != nil {
-			return err
-		}
-		if err := output.Encode(replay.run(length, compacts)); err != nil {
-			return err
-		}
+	if s.sendsLists {
+		check(output.Encode(runLists(s)))
+		return
 	}
-	return input.Err()
+
+	l := newLoad(s)
+	renewLeases := l.fill()
+	fmt.Println("filled")
+	if !bufio.NewScanner(os.Stdin).Scan() {
+		log.Fatal("standard input ended before the line that starts the run")
+	}
+	renewLeases.finish()
+	check(output.Encode(l.run()))
+}
+
+func check(err error) {
+	if err != nil {
+		log.Fatal(err)
+	}
 }

@@ -7,7 +7,7 @@
 //! - `foreign.rs` repeats the benchmark cases with etcd's own load generator.
 //! - `threads.rs` splits the CPU by thread.
 //! - `scale.rs` measures how Cairn scales: `bench --scale`.
-//! - `kubernetes.rs` finds how many Kubernetes nodes a store carries: `bench --kubernetes`.
+//! - `kubernetes.rs` measures stalls and capacity under one large Kubernetes: `bench --kubernetes`.
 //! - `shapes.rs` measures reads on unfavorable data, such as many deleted keys: `bench --shapes`.
 //! - `backups.rs` measures backups and restores, here of 1000 MB: `bench --backups 1000`.
 //! - `migration.rs` migrates an etcd, here of 2000 MB: `bench --migration 2000`.
@@ -71,10 +71,10 @@ struct Arguments {
     /// The lines to measure, or the parts of --scale, --shapes, --kubernetes, --migration or --standby, separated by commas [default: all]
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// Length of one turn, in seconds [default: 2, quick: 1, kubernetes: 15]
+    /// Length of one turn, in seconds [default: 2, quick: 1, stalls of --kubernetes: 900]
     #[arg(long)]
     seconds: Option<f64>,
-    /// Number of turns for each server and line, at least 1 [default: 5, quick: 3, kubernetes: 3]
+    /// Number of turns for each server and line, at least 1 [default: 5, quick: 3]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=100))]
     rounds: Option<u64>,
     /// Compare with the newest released Cairn (e2e/previous) instead of etcd, to find regressions
@@ -92,15 +92,18 @@ struct Arguments {
     /// The first seed of the generated stores of --shapes
     #[arg(long, default_value_t = 1, requires = "shapes")]
     seed: u32,
-    /// Measure the capacity for what Kubernetes API servers send instead. The first run records that
-    #[arg(long, conflicts_with_all = ["quick", "before", "foreign", "scale", "shapes", "backups"])]
+    /// Measure the stalls and the capacity under the load of one large Kubernetes instead
+    #[arg(long, conflicts_with_all = ["quick", "before", "foreign", "scale", "shapes", "backups", "rounds"])]
     kubernetes: bool,
-    /// The nodes of each tenant, each with ten pods
-    #[arg(long, default_value_t = 500, requires = "kubernetes", value_parser = clap::value_parser!(u32).range(10..=20_000))]
+    /// The nodes of that Kubernetes. The search for the capacity begins there
+    #[arg(long, default_value_t = 5000, requires = "kubernetes", value_parser = clap::value_parser!(u32).range(100..=100_000))]
     nodes: u32,
-    /// The tenants at which the search for the capacity begins
-    #[arg(long, default_value_t = 1, requires = "kubernetes", value_parser = clap::value_parser!(u32).range(1..=1000))]
-    tenants: u32,
+    /// The members of its store
+    #[arg(long, default_value_t = 1, requires = "kubernetes", value_parser = clap::value_parser!(u8).range(1..=7))]
+    members: u8,
+    /// Delay each of their syncs by 5 ms, as network disks do
+    #[arg(long, requires = "kubernetes")]
+    slow_syncs: bool,
     /// Measure backups and restores instead, on a store of this many megabytes
     #[arg(long, value_name = "MB", conflicts_with_all = ["before", "foreign", "scale"], value_parser = clap::value_parser!(u64).range(1..=10_000))]
     backups: Option<u64>,
@@ -165,7 +168,7 @@ impl Arguments {
     /// The number of turns and the seconds of each, unless flags set them.
     fn default_turns(&self) -> (u64, f64) {
         if self.kubernetes {
-            (3, 15.0)
+            (1, kubernetes::STALLS_LENGTH.as_secs_f64())
         } else if self.availability {
             (1, availability::SECONDS as f64)
         } else if self.quick {

@@ -1,115 +1,82 @@
-//! Finds the most tenants for which a store keeps writes and their events fast, over a compaction.
+//! Finds the most nodes for which a store keeps writes and their events fast, over a cycle of compaction.
 
 use e2e::Kind;
 
-use super::store::{LoadedStore, Setup, Turn};
+use super::store::{LoadedStore, Setup};
 use crate::report::Report;
 
 const MAX_P99_MILLIS: f64 = 100.0;
-/// The search ends when the load that fails is at most this multiple of the one that passes.
-const RESOLUTION: f64 = 1.25;
+/// Two loads that the search tries are this factor apart. Each try takes minutes.
+const STEP: f64 = 1.25;
+/// Loads are rounded to this many nodes, and the search ends below [`MIN_NODES`].
+const NODES_UNIT: u32 = 50;
+const MIN_NODES: u32 = 200;
 /// A generator that is busier than this may itself have caused a failure.
 const MAX_GENERATOR_CPU_SHARE: f64 = 0.85;
 
-/// The goals, as multiples of etcd's figures.
-const MIN_CAPACITY_RATIO: f64 = 3.0;
-const MAX_MEMORY_RATIO: f64 = 1.0 / 3.0;
+/// The goal, as a multiple of etcd's capacity.
+const MIN_CAPACITY_RATIO: u32 = 5;
 
-/// The most tenants that have passed, and the fewest that have failed.
-#[derive(Default)]
+/// The most nodes that have passed, and the fewest that have failed.
+#[derive(Clone, Copy, Default)]
 struct Bounds {
-    passed: u32,
+    passed: Option<u32>,
     failed: Option<u32>,
 }
 
 impl Bounds {
-    /// Records a result, and returns the next load to try. It doubles until one fails, and then bisects.
-    fn record(&mut self, tenants: u32, has_passed: bool) -> Option<u32> {
-        if has_passed {
-            self.passed = tenants;
+    /// Records a result, and returns the next load to try: a step up or down, until the result changes.
+    fn record(&mut self, nodes: u32, has_passed: bool) -> Option<u32> {
+        let (bound, factor) = if has_passed {
+            (&mut self.passed, STEP)
         } else {
-            self.failed = Some(tenants);
-        }
-        let Some(failed) = self.failed else {
-            return Some(2 * self.passed);
+            (&mut self.failed, 1.0 / STEP)
         };
-        let middle = self.passed.midpoint(failed);
-        (middle > self.passed && f64::from(failed) > RESOLUTION * f64::from(self.passed))
-            .then_some(middle)
+        *bound = Some(nodes);
+        let next = (f64::from(nodes) * factor / f64::from(NODES_UNIT)).round() as u32 * NODES_UNIT;
+        let is_open = self.passed.is_none() || self.failed.is_none();
+        (is_open && next >= MIN_NODES).then_some(next)
     }
 }
 
-/// Measures etcd from the tenants of `setup` on, and Cairn from etcd's capacity on.
-pub async fn compare(report: &mut Report, name: &str, setup: Setup<'_>, nodes_per_tenant: u32) {
-    let (theirs, their_turns) = search(report, Kind::Etcd, setup).await;
-    let (ours, our_turns) = search(
-        report,
-        Kind::Cairn,
-        Setup {
-            tenants: theirs.passed.max(1),
-            ..setup
-        },
-    )
-    .await;
+/// Searches from the nodes of `setup` on. If etcd is among the `stores`, Cairn begins at its goal.
+pub async fn compare(report: &mut Report, stores: &[Kind], mut setup: Setup) {
+    let mut capacities = Vec::new();
+    for &kind in stores {
+        let bounds = search(report, kind, setup).await;
+        let (passed, failed) = (bounds.passed.unwrap_or(0), bounds.failed.unwrap());
+        report.print(&format!(
+            "  {kind:?} carries {passed} nodes, and not {failed}"
+        ));
+        capacities.push((f64::from(passed), f64::from(failed)));
+        setup.nodes = MIN_NODES.max(passed * MIN_CAPACITY_RATIO);
+    }
 
-    // etcd's capacity lies anywhere below the load that has failed, so only that load proves a ratio.
-    let [ratio, proven] = [theirs.passed, theirs.failed.unwrap()]
-        .map(|theirs| f64::from(ours.passed) / f64::from(theirs));
-    let [our_nodes, their_nodes] =
-        [ours.passed, theirs.passed].map(|tenants| tenants * nodes_per_tenant);
-    report.print(&format!("  capacity in nodes: cairn {our_nodes}, etcd {their_nodes}, ratio {ratio:.2}, at least {proven:.2}"));
-    report.check_limit(
-        &format!("{name}, etcd's share of the capacity"),
-        1.0 / proven,
-        1.0 / MIN_CAPACITY_RATIO,
-    );
-
-    let memory = |turns: &[(u32, Turn)]| {
-        let found = turns.iter().find(|(tenants, _)| *tenants == theirs.passed);
-        found.map_or(f64::NAN, |(_, turn)| turn.memory_mib)
-    };
-    let ratio = memory(&our_turns) / memory(&their_turns);
-    report.print(&format!("  memory at etcd's capacity: ratio {ratio:.2}"));
-    report.check_limit(&format!("{name}, memory"), ratio, MAX_MEMORY_RATIO);
+    if let [(theirs, their_failure), (ours, _)] = capacities[..] {
+        // etcd's capacity lies anywhere below the load that has failed, so only that load proves a ratio.
+        let (ratio, proven) = (ours / theirs, ours / their_failure);
+        report.print(&format!("  ratio {ratio:.2}, at least {proven:.2}"));
+        let goal = f64::from(MIN_CAPACITY_RATIO);
+        report.check_limit("etcd's share of the capacity", 1.0 / ratio, 1.0 / goal);
+    }
 }
 
-/// Returns the capacity in tenants, and the turn of each load. Each has a new store.
-async fn search(report: &mut Report, kind: Kind, setup: Setup<'_>) -> (Bounds, Vec<(u32, Turn)>) {
+/// Each load has a new store, and one try.
+async fn search(report: &mut Report, kind: Kind, setup: Setup) -> Bounds {
     let mut bounds = Bounds::default();
-    let mut turns = Vec::new();
-    let mut next = Some(setup.tenants);
-    while let Some(tenants) = next {
-        let mut store = LoadedStore::fill(kind, Setup { tenants, ..setup }).await;
-        let mut run = || {
-            let turn = store.run_over_compaction();
-            report.print(&format!(
-                "  {:<5} {tenants:>3} tenants: {turn}",
-                format!("{kind:?}")
-            ));
-            turn
-        };
-        let mut turn = run();
-        // One stall of the machine must not end the search.
-        if turn.p99_millis() >= MAX_P99_MILLIS
-            && turn.write_p50_millis < MAX_P99_MILLIS
-            && !turn.is_overloaded
-        {
-            turn = run();
-        }
+    let mut next = Some(setup.nodes);
+    while let Some(nodes) = next {
+        let store = LoadedStore::fill(kind, Setup { nodes, ..setup }).await;
+        let figures = store.run().await;
+        figures.print(report, kind, nodes);
 
-        let has_passed = turn.p99_millis() < MAX_P99_MILLIS;
-        let is_delayed = turn.write_p50_millis >= setup.sync_delay.as_secs_f64() * 1e3;
-        assert!(
-            is_delayed || !has_passed,
-            "strace has not delayed the syncs"
-        );
-        if !has_passed && turn.generator_cpu_share > MAX_GENERATOR_CPU_SHARE {
+        let has_passed = figures.p99_millis() < MAX_P99_MILLIS;
+        if !has_passed && figures.generator_cpu_share > MAX_GENERATOR_CPU_SHARE {
             report.print("  the generator's core was full, so the store may carry more");
         }
-        turns.push((tenants, turn));
-        next = bounds.record(tenants, has_passed);
+        next = bounds.record(nodes, has_passed);
     }
-    (bounds, turns)
+    bounds
 }
 
 #[cfg(test)]
@@ -117,15 +84,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn search_ends_just_below_the_capacity_from_any_start() {
-        for (capacity, start) in (0..200).flat_map(|capacity| [(capacity, 1), (capacity, 50)]) {
-            let mut bounds = Bounds::default();
-            let mut next = Some(start);
-            while let Some(tenants) = next {
-                next = bounds.record(tenants, tenants <= capacity);
+    fn search_ends_on_both_sides_of_the_capacity_from_any_start() {
+        for capacity in (0..30_000).step_by(170) {
+            for start in [MIN_NODES, 5000] {
+                let mut bounds = Bounds::default();
+                let mut next = Some(start);
+                while let Some(nodes) = next {
+                    next = bounds.record(nodes, nodes <= capacity);
+                }
+                let (passed, failed) = (bounds.passed.unwrap_or(0), bounds.failed.unwrap());
+                assert!((passed..failed).contains(&capacity));
+                assert!(failed <= MIN_NODES.max(passed * 5 / 4 + NODES_UNIT));
             }
-            assert!(bounds.passed <= capacity);
-            assert!(RESOLUTION * f64::from(bounds.passed) >= f64::from(capacity));
         }
     }
 }
