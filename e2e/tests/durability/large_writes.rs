@@ -140,6 +140,24 @@ async fn each_member_prefetches_a_large_lease_before_it_expires() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn engine_gets_the_cache_of_the_flag() {
+    let folder = tempfile::tempdir().unwrap();
+    let member =
+        Member::new(Kind::Cairn, "a").with_flags(vec!["--cairn-cache-bytes=9999999".into()]);
+    let servers = Server::start_cluster(folder.path(), &[member]);
+    put(servers[0].url(), "key", "value").await;
+
+    // RocksDB logs its options.
+    let files = e2e::process::contents(folder.path()).into_keys();
+    let mut logs = files.filter(|path| path.ends_with("LOG"));
+    assert!(logs.any(|log| {
+        std::fs::read_to_string(log)
+            .unwrap()
+            .contains("capacity : 9999999")
+    }));
+}
+
 /// The first compaction's hash is delayed. The later ones must not queue up behind it, and a defragmentation must still
 /// free what all of them have compacted.
 #[tokio::test(flavor = "multi_thread")]
