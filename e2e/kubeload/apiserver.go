@@ -1,19 +1,14 @@
 package main
 
 import (
+	"bytes"
 	"context"
-	"crypto/tls"
-	"crypto/x509"
 	"fmt"
-	"math"
-	"os"
-	"path/filepath"
-	"strings"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials"
 )
 
 const (
@@ -25,7 +20,8 @@ const (
 
 // An apiServer has a connection for each resource. All of them go to one member, as kubeadm arranges it.
 type apiServer struct {
-	connections map[*resource]*grpc.ClientConn
+	connections   map[*resource]*grpc.ClientConn
+	expectsFaults bool
 	// The lease of the next event, and how many more events it takes.
 	lease      *lease
 	freeEvents int
@@ -37,26 +33,10 @@ type lease struct {
 	id      int64
 }
 
-// connect returns a connection of the API server with this number.
-func connect(s settings, number int) *grpc.ClientConn {
-	pair, err := tls.LoadX509KeyPair(filepath.Join(s.pki, "client.crt"), filepath.Join(s.pki, "client.key"))
-	check(err)
-	authority, err := os.ReadFile(filepath.Join(s.pki, "ca.crt"))
-	check(err)
-	config := &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: x509.NewCertPool()}
-	config.RootCAs.AppendCertsFromPEM(authority)
-
-	members := strings.Split(s.endpoints, ",")
-	connection, err := grpc.NewClient(members[number%len(members)],
-		grpc.WithTransportCredentials(credentials.NewTLS(config)),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32)))
-	check(err)
-	return connection
-}
-
 func newAPIServer(s settings, number int) *apiServer {
 	// The API servers of a real cluster have started at different times, so their leases do not fill up together.
 	a := &apiServer{connections: map[*resource]*grpc.ClientConn{}, freeEvents: eventsPerLease * (number + 1) / apiServerCount}
+	a.expectsFaults = s.expectsFaults
 	for _, r := range resources {
 		a.connections[r] = connect(s, number)
 	}
@@ -107,7 +87,7 @@ func (a *apiServer) write(ctx context.Context, r request, leaseID int64) (revisi
 		Compare: []*pb.Compare{{Key: o.key, Target: pb.Compare_MOD, TargetUnion: &pb.Compare_ModRevision{ModRevision: o.revision}}},
 		Success: []*pb.RequestOp{r.operation(leaseID)},
 	}
-	if o.revision != 0 {
+	if o.revision != 0 || a.expectsFaults {
 		txn.Failure = []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: o.key}}}}
 	}
 
@@ -115,11 +95,23 @@ func (a *apiServer) write(ctx context.Context, r request, leaseID int64) (revisi
 	if err != nil {
 		return 0, err
 	}
+	revision = response.Header.Revision
 	if !response.Succeeded {
-		return 0, fmt.Errorf("%s does not have the revision %d of its last write", o.key, o.revision)
+		// A call that was repeated may find its own first try.
+		var found []*mvccpb.KeyValue
+		for _, failure := range response.Responses {
+			found = failure.GetResponseRange().Kvs
+		}
+		switch {
+		case a.expectsFaults && r.verb == remove && len(found) == 0:
+		case a.expectsFaults && len(found) == 1 && bytes.Equal(found[0].Value, txn.Success[0].GetRequestPut().GetValue()):
+			revision = found[0].ModRevision
+		default:
+			return 0, fmt.Errorf("%s does not have the revision %d of its last write", o.key, o.revision)
+		}
 	}
-	r.recordWrite(response.Header.Revision)
-	return response.Header.Revision, nil
+	r.recordWrite(revision)
+	return revision, nil
 }
 
 func (a *apiServer) read(ctx context.Context, o *object) error {

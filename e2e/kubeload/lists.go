@@ -66,19 +66,19 @@ func runLists(s settings) (times listTimes) {
 	for server := range apiServerCount {
 		first := min(fullListDelay, s.length/2) + fullListInterval*time.Duration(server)/apiServerCount
 		repeat(server, first, fullListInterval, &times.FullListSeconds, func(connection *grpc.ClientConn, _ int) error {
-			return list(connection, pods.prefix, fullListPageSize)
+			return list(connection, pods.prefix, fullListPageSize, func([]byte) {})
 		})
 	}
 	namespaceCount := max(1, s.nodes*podsPerNode/podsPerNamespace)
 	repeat(0, 0, namespaceListInterval, &times.NamespaceListSeconds, func(connection *grpc.ClientConn, round int) error {
-		return list(connection, pods.prefix+namespace(round%namespaceCount), namespaceListPageSize)
+		return list(connection, pods.prefix+namespace(round%namespaceCount), namespaceListPageSize, func([]byte) {})
 	})
 	running.Wait()
 	return times
 }
 
 // list reads all pages at the revision of the first. They must have as many keys as the first page counts.
-func list(connection *grpc.ClientConn, prefix string, pageSize int64) error {
+func list(connection *grpc.ClientConn, prefix string, pageSize int64, visit func(kv []byte)) error {
 	request := &pb.RangeRequest{Key: []byte(prefix), RangeEnd: prefixEnd(prefix), Limit: pageSize}
 	var counted, received uint64
 	for hasMore := true; hasMore; {
@@ -92,6 +92,7 @@ func list(connection *grpc.ClientConn, prefix string, pageSize int64) error {
 				if tag == rangeKeyValuesTag {
 					last = kv.bytes
 					received++
+					visit(last)
 				}
 			}
 			request.Key = slices.Concat(find(last, keyTag).bytes, []byte{0})

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 )
 
 const (
@@ -38,6 +39,10 @@ func newLoad(s settings) *load {
 		l.servers = append(l.servers, newAPIServer(s, number))
 	}
 	l.samples.maxSlowWrites = int(s.maxSlowShare * s.length.Seconds() * l.cluster.writesPerSecond())
+	l.samples.maxLatency = overloadLatency
+	if s.expectsFaults {
+		l.samples.maxLatency = storeTimeout
+	}
 	return l
 }
 
@@ -82,6 +87,9 @@ func (l *load) run() result {
 		check(listError)
 		for _, w := range l.watches {
 			w.waitForWrites()
+		}
+		if l.expectsFaults {
+			l.verifyObjects()
 		}
 	}
 
@@ -160,6 +168,10 @@ func (l *load) compact(revision int64) error {
 	ctx, cancel := context.WithTimeout(context.Background(), compactionInterval)
 	defer cancel()
 	_, err := pb.NewKVClient(l.servers[0].connections[pods]).Compact(ctx, &pb.CompactionRequest{Revision: revision, Physical: true})
+	// A call that was repeated may find its own first try.
+	if l.expectsFaults && rpctypes.Error(err) == rpctypes.ErrCompacted {
+		return nil
+	}
 	return err
 }
 

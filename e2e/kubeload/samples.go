@@ -6,9 +6,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
-
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 )
 
 const (
@@ -43,6 +40,7 @@ type result struct {
 type samples struct {
 	began                   time.Time
 	maxSlowWrites           int
+	maxLatency              time.Duration
 	isOverloaded, hasFailed atomic.Bool
 
 	mutex         sync.Mutex
@@ -59,8 +57,7 @@ type revisionTime struct {
 
 // isAnswered returns false for the errors of a store that does not keep up. Any other error ends the program.
 func (s *samples) isAnswered(err error) bool {
-	switch status.Code(err) {
-	case codes.Canceled, codes.DeadlineExceeded, codes.Unavailable, codes.ResourceExhausted:
+	if isTransient(err) {
 		s.isOverloaded.Store(true)
 		if !s.hasFailed.Swap(true) {
 			log.Print(err)
@@ -85,7 +82,7 @@ func (s *samples) addWrite(due time.Duration, revision int64) {
 	if latency > slowLatency {
 		s.slowWrites++
 	}
-	if latency > overloadLatency || s.slowWrites > s.maxSlowWrites {
+	if latency > s.maxLatency || s.slowWrites > s.maxSlowWrites {
 		s.isOverloaded.Store(true)
 	}
 }

@@ -8,6 +8,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/grpc"
 )
 
 // A watch is one API server's watcher of one resource.
@@ -17,26 +18,51 @@ type watch struct {
 	missing atomic.Int64
 	// The deletions of Kubernetes' events. Only the expiry of a lease deletes those.
 	expired atomic.Int64
+	// The revision from which a new stream continues, or 0 before the first.
+	nextRevision int64
 }
 
 // startWatch returns when the store has created the watcher.
 func (a *apiServer) startWatch(r *resource, samples *samples) *watch {
-	stream, err := pb.NewWatchClient(a.connections[r]).Watch(context.Background(), withoutDecoding)
-	check(err)
-	create := &pb.WatchCreateRequest{Key: []byte(r.prefix), RangeEnd: prefixEnd(r.prefix), PrevKv: true, ProgressNotify: true}
-	check(stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}))
-
 	w := &watch{resource: r}
 	receive := func(response []byte) { w.receive(response, samples) }
-	check(stream.RecvMsg(receive))
+	stream, err := w.open(a.connections[r], receive)
+	check(err)
+
 	go func() {
-		for samples.isAnswered(stream.RecvMsg(receive)) {
+		for {
+			for err == nil {
+				err = stream.RecvMsg(receive)
+			}
+			if !a.expectsFaults || !isTransient(err) {
+				samples.isAnswered(err)
+				return
+			}
+			time.Sleep(retryDelay)
+			stream, err = w.open(a.connections[r], receive)
 		}
 	}()
 	return w
 }
 
+func (w *watch) open(connection *grpc.ClientConn, receive func([]byte)) (grpc.ClientStream, error) {
+	stream, err := pb.NewWatchClient(connection).Watch(context.Background(), withoutDecoding)
+	if err != nil {
+		return nil, err
+	}
+	create := &pb.WatchCreateRequest{
+		Key: []byte(w.resource.prefix), RangeEnd: prefixEnd(w.resource.prefix), StartRevision: w.nextRevision,
+		PrevKv: true, ProgressNotify: true,
+	}
+	// If this fails, the next call returns the cause.
+	_ = stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}})
+	return stream, stream.RecvMsg(receive)
+}
+
 func (w *watch) receive(response []byte, samples *samples) {
+	if w.nextRevision == 0 {
+		w.nextRevision = int64(find(find(response, watchHeaderTag).bytes, headerRevisionTag).number) + 1
+	}
 	for tag, event := range fields(response) {
 		if tag == watchCanceledTag {
 			log.Fatalf("the store canceled the watch of %s", w.resource.prefix)
@@ -45,6 +71,8 @@ func (w *watch) receive(response []byte, samples *samples) {
 			continue
 		}
 		kv := find(event.bytes, eventKeyValueTag).bytes
+		revision := int64(find(kv, modRevisionTag).number)
+		w.nextRevision = revision + 1
 		if find(event.bytes, eventPreviousTag).bytes == nil && find(kv, versionTag).number != 1 {
 			log.Fatalf("an event of %s lacks its previous value", find(kv, keyTag).bytes)
 		}
@@ -52,7 +80,7 @@ func (w *watch) receive(response []byte, samples *samples) {
 			w.expired.Add(1)
 			continue
 		}
-		samples.addDelivery(int64(find(kv, modRevisionTag).number))
+		samples.addDelivery(revision)
 		w.missing.Add(-1)
 	}
 }

@@ -70,7 +70,7 @@ func find(message []byte, wanted protowire.Number) field {
 const (
 	rangeHeaderTag, rangeKeyValuesTag, rangeMoreTag, rangeCountTag = 1, 2, 3, 4
 	headerRevisionTag                                              = 3
-	watchCanceledTag, watchEventsTag                               = 4, 11
+	watchHeaderTag, watchCanceledTag, watchEventsTag               = 1, 4, 11
 	eventTypeTag, eventKeyValueTag, eventPreviousTag               = 1, 2, 3
 	keyTag, modRevisionTag, versionTag                             = 1, 3, 4
 )

@@ -78,6 +78,21 @@ pub fn signal(pid: u32, name: &str) {
     assert!(sent.unwrap().success());
 }
 
+/// The ID and the arguments of each process of this machine.
+pub fn command_lines() -> impl Iterator<Item = (u32, Vec<String>)> {
+    fs::read_dir("/proc").unwrap().filter_map(|entry| {
+        let pid = entry.unwrap().file_name().to_str()?.parse().ok()?;
+        let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
+        Some((pid, line.split('\0').map(str::to_owned).collect()))
+    })
+}
+
+/// The ID of a process that has this argument.
+pub fn pid_with_argument(argument: &str) -> Option<u32> {
+    let found = command_lines().find(|(_, arguments)| arguments.iter().any(|own| own == argument));
+    found.map(|(pid, _)| pid)
+}
+
 /// Cairn queues its lines, so on a busy machine an answer can overtake them. Their thread sleeps once all are written.
 pub(crate) fn read_log(child: &Child, log: &Path) -> String {
     const MAX_POLLS: usize = 100;
@@ -331,6 +346,11 @@ impl Memory {
     /// The current resident memory, in bytes.
     pub fn now(&self) -> usize {
         self.read("VmRSS:").unwrap()
+    }
+
+    /// The resident memory that no file backs, in bytes. `None` after the process has exited.
+    pub fn anonymous(&self) -> Option<usize> {
+        self.read("RssAnon:")
     }
 
     /// Reads a field of `/proc/PID/status`, and converts it from KiB to bytes. `None` after the process has exited.

@@ -15,6 +15,7 @@ mod plugin;
 mod quorum;
 mod release;
 mod settings;
+mod sizing;
 mod standby;
 mod story;
 mod tenants;
@@ -474,7 +475,7 @@ spec:
   containers:
   - name: tools
     image: {image}
-    command: [sleep, '3600']
+    command: [sleep, '86400']
     securityContext: {{allowPrivilegeEscalation: false, capabilities: {{drop: [ALL]}}}}
     volumeMounts: [{{name: tmp, mountPath: /tmp}}]
   volumes: [{{name: tmp, emptyDir: {{}}}}]

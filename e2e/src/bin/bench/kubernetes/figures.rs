@@ -2,7 +2,7 @@
 
 use std::{cmp::Reverse, fs, os::unix::fs::MetadataExt, path::Path, process::Command};
 
-use e2e::{Kind, Server};
+use e2e::{Kind, Server, process::Memory};
 use rustix::fs::{major, minor};
 use serde::Deserialize;
 
@@ -120,13 +120,8 @@ pub fn written_gib(folder: &Path) -> f64 {
 
 /// The resident memory that no file backs.
 pub fn anonymous_mib(server: &Server) -> f64 {
-    let status = fs::read_to_string(format!("/proc/{}/status", server.pid())).unwrap();
-    let line = status.lines().find(|line| line.starts_with("RssAnon:"));
-    let kib = line
-        .expect("the member has ended")
-        .split_whitespace()
-        .nth(1);
-    kib.unwrap().parse::<f64>().unwrap() / 1024.0
+    let bytes = Memory::of(server.pid()).anonymous();
+    bytes.expect("the member has ended") as f64 / MIB
 }
 
 /// The sum of a column of `fincore` over the files in `folder`: `RES` has the cached bytes, and `SIZE` all.

@@ -149,7 +149,7 @@ fn issue_certificates(folder: &Path) -> Vec<String> {
     let authority = Authority::new("ca");
     let ca = folder.join("ca.crt");
     fs::write(&ca, authority.pem()).unwrap();
-    authority.issue(folder, "client", &CertificateSpec::default());
+    authority.issue(folder, "tls", &CertificateSpec::default());
 
     let member = authority.issue(folder, "member", &CertificateSpec::default());
     let flags = ["", "peer-"].map(|port| {
