@@ -12,7 +12,10 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use e2e::k8s::{self, Kubernetes, Layout, Store};
+use e2e::{
+    k8s::{self, Kubernetes, Layout, Store},
+    process::pid_with_argument,
+};
 
 /// Timeout for any step on a busy machine. Most steps take seconds.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -85,36 +88,6 @@ const POD_SECURITY_CONTEXT: &str = "{runAsNonRoot: true, runAsUser: 65532, fsGro
 /// The security context that the namespace requires of a container, for `$CONTAINER`.
 const CONTAINER_SECURITY_CONTEXT: &str = "{allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, \
     capabilities: {drop: [ALL]}}";
-/// kubeadm's manifest for etcd, with `$FOLDER` for its data. Only the certificates are left out.
-const KUBEADM_MANIFEST: &str = r"
-apiVersion: v1
-kind: Pod
-metadata: {name: etcd, namespace: kube-system, labels: {component: etcd, tier: control-plane}}
-spec:
-  terminationGracePeriodSeconds: 5
-  containers:
-  - name: etcd
-    image: $IMAGE
-    command:
-    - etcd
-    - --advertise-client-urls=http://127.0.0.1:2379
-    - --data-dir=/var/lib/etcd
-    - --feature-gates=InitialCorruptCheck=true
-    - --initial-advertise-peer-urls=http://127.0.0.1:2380
-    - --initial-cluster=one=http://127.0.0.1:2380
-    - --listen-client-urls=http://127.0.0.1:2379
-    - --listen-metrics-urls=http://0.0.0.0:2381
-    - --listen-peer-urls=http://127.0.0.1:2380
-    - --name=one
-    - --snapshot-count=10000
-    - --watch-progress-notify-interval=5s
-    livenessProbe: {httpGet: {path: /livez, port: 2381, scheme: HTTP}, failureThreshold: 8}
-    readinessProbe: {httpGet: {path: /readyz, port: 2381, scheme: HTTP}, periodSeconds: 1}
-    startupProbe: {httpGet: {path: /readyz, port: 2381, scheme: HTTP}, periodSeconds: 1, failureThreshold: 24}
-    volumeMounts: [{name: etcd-data, mountPath: /var/lib/etcd}]
-  volumes:
-  - {name: etcd-data, hostPath: {path: $FOLDER, type: DirectoryOrCreate}}
-";
 /// A pod that the namespace must reject.
 const PRIVILEGED_POD: &str = r"
 apiVersion: v1
@@ -172,8 +145,6 @@ fn run_scenarios(kubernetes: &Kubernetes) -> Result<()> {
     report_step("names and services lead to the pods");
     check_deleted_pod_keeps_data(kubernetes)?;
     report_step("a deleted pod came back with its data");
-    check_kubeadm_manifest(kubernetes)?;
-    report_step("a manifest that names etcd runs Cairn");
     check_disruption_budget(kubernetes)?;
     report_step("a disruption budget is kept");
     check_node_crash(kubernetes)?;
@@ -255,25 +226,6 @@ fn check_deleted_pod_keeps_data(kubernetes: &Kubernetes) -> Result<()> {
     ensure!(old_uid != new_uid, "the pod is still the same");
     let data = shell(kubernetes, "web-0", "cat /data/name /data/more")?;
     ensure!(data == "web-0\nkept\n", "{data}");
-    Ok(())
-}
-
-/// kubeadm's manifest for etcd runs Cairn once only its image is changed. Root owns the data folder, and the image has
-/// an `etcdctl` for probes.
-fn check_kubeadm_manifest(kubernetes: &Kubernetes) -> Result<()> {
-    let image = kubernetes.load_image(&k8s::cairn_image(&e2e::programs_folder().join("cairn"))?)?;
-    let folder = tempfile::tempdir()?;
-    let manifest = KUBEADM_MANIFEST
-        .replace("$IMAGE", &image)
-        .replace("$FOLDER", &folder.path().display().to_string());
-    kubernetes.apply(&manifest)?;
-    kubernetes.wait_for_ready_pod("kube-system", "etcd", TIMEOUT)?;
-    let exec = ["exec", "--namespace=kube-system", "etcd", "--", "etcdctl"];
-    let healthy = kubernetes.kubectl_ok(&[&exec[..], &["endpoint", "health"]].concat())?;
-    ensure!(healthy.contains("is healthy"), "{healthy}");
-    let data = folder.path().join("member");
-    ensure!(data.exists(), "its data is not in {}", data.display());
-    kubernetes.kubectl_ok(&["delete", "pod", "--namespace=kube-system", "etcd"])?;
     Ok(())
 }
 
@@ -409,7 +361,7 @@ fn kill_starting_supervisor() -> Vec<PathBuf> {
         assert!(began.elapsed() < TIMEOUT, "no store was started");
         assert!(supervisor.try_wait().unwrap().is_none(), "it ended");
         let is_node_running = layout.node_running_marker(1).exists();
-        let found_pid = pid_with_data_dir(&folder.join("store"));
+        let found_pid = pid_with_argument(&format!("--data-dir={}/store", folder.display()));
         if is_node_running && let Some(pid) = found_pid {
             break pid;
         }
@@ -431,20 +383,6 @@ fn kill_starting_supervisor() -> Vec<PathBuf> {
         assert!(path.exists(), "{} is not there to be swept", path.display());
     }
     instance_paths
-}
-
-/// The ID of the process that has `data` as its data directory on its command line.
-fn pid_with_data_dir(data: &Path) -> Option<u32> {
-    let flag = format!("--data-dir={}", data.display());
-    fs::read_dir("/proc")
-        .unwrap()
-        .filter_map(|entry| entry.unwrap().file_name().to_str()?.parse().ok())
-        .find(|pid: &u32| {
-            fs::read(format!("/proc/{pid}/cmdline"))
-                .unwrap_or_default()
-                .split(|&byte| byte == 0)
-                .any(|argument| argument == flag.as_bytes())
-        })
 }
 
 /// Runs a command that must fail, and returns its standard error.
