@@ -269,6 +269,7 @@ impl Config {
         check_gate_and_client_flags(flags)?;
 
         let name = flags.text("name");
+        let default_data_dir = format!("{name}.etcd").into();
         let advertise_peer = flags.url_texts("initial-advertise-peer-urls")?;
         let discovery = Discovery::from_flags(flags)?;
         // An invalid --initial-cluster is no error yet, because a member with data does not need the flag.
@@ -281,9 +282,7 @@ impl Config {
         let mut config = Self {
             initial_cluster,
             initial_cluster_error,
-            data_dir: flags
-                .path("data-dir")
-                .unwrap_or_else(|| format!("{name}.etcd").into()),
+            data_dir: flags.path("data-dir").unwrap_or(default_data_dir),
             wal_dir: flags.path("wal-dir"),
             name,
             heartbeat,
