@@ -24,9 +24,8 @@ pub const STALLS_LENGTH: Duration = COMPACTION_INTERVAL.saturating_mul(3);
 /// A sync on the network disks of clouds takes about this long.
 const SLOW_SYNC: Duration = Duration::from_millis(5);
 
-/// The goals of the line [`STALLS`].
+/// The goal of the line [`STALLS`].
 const MAX_P99_MILLIS: f64 = 10.0;
-const MAX_DISK_RATIO: f64 = 1.0;
 
 /// The names that `--only` accepts.
 pub fn names() -> Vec<String> {
@@ -73,21 +72,13 @@ pub async fn run(report: &mut Report, arguments: &Arguments) -> bool {
 }
 
 async fn compare_stalls(report: &mut Report, stores: &[Kind], setup: Setup) {
-    let mut disk_rates = Vec::new();
     for &kind in stores {
         let figures = LoadedStore::fill(kind, setup).await.run().await;
         figures.print(report, kind, setup.nodes);
-        disk_rates.push(figures.usage.written_gib / f64::from(figures.writes));
         if kind == Kind::Cairn {
             report.check_limit("p99 in ms", figures.p99_millis(), MAX_P99_MILLIS);
             report.check_limit("writes over 100 ms", figures.slow_writes.into(), 0.0);
         }
-    }
-
-    if let [theirs, ours] = disk_rates[..] {
-        let what = "bytes to the disk for each write, as a multiple of etcd's";
-        report.print(&format!("  {what}: {:.2}", ours / theirs));
-        report.check_limit(what, ours / theirs, MAX_DISK_RATIO);
     }
 }
 

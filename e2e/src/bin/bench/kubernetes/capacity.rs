@@ -14,8 +14,9 @@ const MIN_NODES: u32 = 200;
 /// A generator that is busier than this may itself have caused a failure.
 const MAX_GENERATOR_CPU_SHARE: f64 = 0.85;
 
-/// The goal, as a multiple of etcd's capacity.
+/// The goals, as multiples of etcd's figures.
 const MIN_CAPACITY_RATIO: u32 = 5;
+const MAX_DISK_RATIO: f64 = 1.0;
 
 /// The most nodes that have passed, and the fewest that have failed.
 #[derive(Clone, Copy, Default)]
@@ -43,12 +44,16 @@ impl Bounds {
 pub async fn compare(report: &mut Report, stores: &[Kind], mut setup: Setup) {
     let mut capacities = Vec::new();
     for &kind in stores {
-        let bounds = search(report, kind, setup).await;
+        let (bounds, written_gib) = search(report, kind, setup).await;
         let (passed, failed) = (bounds.passed.unwrap_or(0), bounds.failed.unwrap());
         report.print(&format!(
             "  {kind:?} carries {passed} nodes, and not {failed}"
         ));
         capacities.push((f64::from(passed), f64::from(failed)));
+        if kind == Kind::Etcd && passed > 0 && stores.contains(&Kind::Cairn) {
+            setup.nodes = passed;
+            compare_disk_writes(report, setup, written_gib).await;
+        }
         setup.nodes = MIN_NODES.max(passed * MIN_CAPACITY_RATIO);
     }
 
@@ -61,9 +66,19 @@ pub async fn compare(report: &mut Report, stores: &[Kind], mut setup: Setup) {
     }
 }
 
-/// Each load has a new store, and one try.
-async fn search(report: &mut Report, kind: Kind, setup: Setup) -> Bounds {
-    let mut bounds = Bounds::default();
+/// Runs Cairn at etcd's capacity. Above it, etcd's run ends early, and the two would not have done the same work.
+async fn compare_disk_writes(report: &mut Report, setup: Setup, etcd_written_gib: f64) {
+    let figures = LoadedStore::fill(Kind::Cairn, setup).await.run().await;
+    figures.print(report, Kind::Cairn, setup.nodes);
+    let ratio = figures.usage.written_gib / etcd_written_gib;
+    let what = "bytes to the disk, as a multiple of etcd's";
+    report.print(&format!("  {what}: {ratio:.2}"));
+    report.check_limit(what, ratio, MAX_DISK_RATIO);
+}
+
+/// Each load has a new store, and one try. Also returns the GiB that the largest load that passed wrote to the disk.
+async fn search(report: &mut Report, kind: Kind, setup: Setup) -> (Bounds, f64) {
+    let (mut bounds, mut written_gib) = (Bounds::default(), f64::NAN);
     let mut next = Some(setup.nodes);
     while let Some(nodes) = next {
         let store = LoadedStore::fill(kind, Setup { nodes, ..setup }).await;
@@ -71,12 +86,14 @@ async fn search(report: &mut Report, kind: Kind, setup: Setup) -> Bounds {
         figures.print(report, kind, nodes);
 
         let has_passed = figures.p99_millis() < MAX_P99_MILLIS;
-        if !has_passed && figures.generator_cpu_share > MAX_GENERATOR_CPU_SHARE {
+        if has_passed {
+            written_gib = figures.usage.written_gib;
+        } else if figures.generator_cpu_share > MAX_GENERATOR_CPU_SHARE {
             report.print("  the generator's core was full, so the store may carry more");
         }
         next = bounds.record(nodes, has_passed);
     }
-    bounds
+    (bounds, written_gib)
 }
 
 #[cfg(test)]
