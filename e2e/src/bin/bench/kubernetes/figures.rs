@@ -46,7 +46,7 @@ pub struct Figures {
 pub struct Usage {
     pub cpu_seconds: f64,
     pub written_gib: f64,
-    /// The highest of one sample a second.
+    /// The highest of one sample a second, in the second half of the run.
     pub anonymous_mib: f64,
     /// The members' files in the kernel's cache, and on the disk, at the end.
     pub cached_mib: f64,

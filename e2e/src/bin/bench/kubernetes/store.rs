@@ -83,11 +83,11 @@ impl LoadedStore {
         let cpu_before = cluster.cpu_seconds();
         writeln!(generator.child.stdin.as_mut().unwrap()).unwrap();
 
-        let mut peak_mib: f64 = 0.0;
+        let mut memory_mib: Vec<f64> = Vec::new();
         let line = thread::scope(|scope| {
             let line = scope.spawn(|| generator.read_line());
             while !line.is_finished() {
-                peak_mib = peak_mib.max(cluster.servers().iter().map(anonymous_mib).sum());
+                memory_mib.push(cluster.servers().iter().map(anonymous_mib).sum());
                 thread::sleep(MEMORY_SAMPLE_INTERVAL);
             }
             line.join().unwrap()
@@ -100,10 +100,12 @@ impl LoadedStore {
             is_delayed || figures.is_overloaded,
             "strace has not delayed the syncs"
         );
+        // At first, etcd still holds the large transactions of the filling in its memory.
+        let later_half = memory_mib.split_off(memory_mib.len() / 2);
         figures.usage = Usage {
             cpu_seconds: cluster.cpu_seconds() - cpu_before,
             written_gib: written_gib(cluster.folder()) - written_before,
-            anonymous_mib: peak_mib,
+            anonymous_mib: later_half.into_iter().fold(0.0, f64::max),
             cached_mib: files_mib(cluster.folder(), "RES"),
             stored_mib: files_mib(cluster.folder(), "SIZE"),
         };
