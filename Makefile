@@ -265,7 +265,7 @@ bench-foreign: release-server bench-client ## Run only the benchmarks that use e
 	$(PROGRAMS)/bench --foreign $(if $(filter file,$(origin BENCH)),,$(BENCH))
 
 .PHONY: pictures
-pictures: needs ## Draw the picture of availability from its report in e2e/bench/results (needs gnuplot).
+pictures: needs ## Draw the manual's pictures from the reports in e2e/bench/results (needs gnuplot).
 	gnuplot docs/pictures/draw.gnuplot
 
 .PHONY: screenshots
