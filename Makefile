@@ -33,7 +33,7 @@ CARGO_DENY := $(CACHE)/tools/cargo-deny-0.20.2/bin/cargo-deny
 # A unit of RocksDB, or a large crate, takes 2 GB to compile. Many machines have more cores than that allows.
 export CARGO_BUILD_JOBS ?= $(shell [ ! -e /proc/meminfo ] || awk -v cores=$$(nproc) '/^MemTotal/ { n = int($$2 / 1900000); print (n < 1 ? 1 : n < cores ? n : cores) }' /proc/meminfo)
 
-# What tests, lints and the demo are built with: the same packages and features each time, or cargo compiles dependencies again.
+# What tests and lints are built with: the same packages and features each time, or cargo compiles dependencies again.
 export CARGO_FLAGS := --locked --workspace --all-features
 PROGRAMS := $(CARGO_TARGET_DIR)/debug
 # Tests switch on more features of tokio and kube. With one small test each build has them, or most crates would be compiled twice.
@@ -58,7 +58,7 @@ fmt: ## Format every crate and Go package.
 needs_of = $(if $(filter $(1),$(MAKECMDGOALS)),$(2))
 NEEDS = $(CROSS_NEEDS) $(call needs_of,advisories,rust disk=5) \
 	$(call needs_of,run server release release-server rocksdb fuzz,server) \
-	$(call needs_of,check,rust disk=10 memory=4) \
+	$(call needs_of,check,server disk=10 memory=4) \
 	$(call needs_of,build sim clippy,workspace) \
 	$(call needs_of,lint,workspace go) \
 	$(call needs_of,lint formats test deps,go command=shellcheck) \
@@ -73,7 +73,8 @@ NEEDS = $(CROSS_NEEDS) $(call needs_of,advisories,rust disk=5) \
 	$(call needs_of,pictures,command=gnuplot:gnuplot-nox) \
 	$(call needs_of,screenshots,workspace go browser) \
 	$(call needs_of,record,workspace go history) \
-	$(call needs_of,demo k8s-up,workspace go kubernetes disk=25) \
+	$(call needs_of,k8s-up,workspace go kubernetes disk=25) \
+	$(call needs_of,demo,server go kubernetes disk=15 memory=6) \
 	$(call needs_of,etcd-suite,workspace go root command=ip:iproute2) \
 	$(call needs_of,e2e crash differential operator-faults,tests) \
 	$(call needs_of,deps test full soak power operator-e2e operator-cost,gate)
@@ -99,10 +100,13 @@ env: ## Print what a shell needs to run cargo as make does: eval "$$(make -s env
 
 .PHONY: rocksdb
 rocksdb: needs $(ROCKSDB)/librocksdb.a
-$(ROCKSDB)/librocksdb.a: | needs
-	env -u ROCKSDB_LIB_DIR CXX='$(CURDIR)/.ci/unity-cxx' CARGO_TARGET_DIR=$(CACHE)/tools/target cargo build --locked $(CROSS_FLAGS) -p rocksdb
-	mkdir -p $(ROCKSDB)
-	cp "$$(ls -t $(CACHE)/tools/target/$(RUST_TARGET)/debug/build/librocksdb-sys-*/out/librocksdb.a | head -n 1)" $@.part
+# For `.ci/quick`, as long as there is no optimized one.
+QUICK :=
+$(ROCKSDB)-quick/librocksdb.a: private QUICK := quick
+$(ROCKSDB)/librocksdb.a $(ROCKSDB)-quick/librocksdb.a: | needs
+	env -u ROCKSDB_LIB_DIR CXX='$(CURDIR)/.ci/unity-cxx' CARGO_TARGET_DIR=$(CACHE)/tools/target cargo build --locked $(CROSS_FLAGS) -p rocksdb --profile $(or $(QUICK),dev)
+	mkdir -p $(@D)
+	cp "$$(ls -t $(CACHE)/tools/target/$(RUST_TARGET)/$(or $(QUICK),debug)/build/librocksdb-sys-*/out/librocksdb.a | head -n 1)" $@.part
 	mv $@.part $@
 
 .PHONY: lint
@@ -154,9 +158,12 @@ release-server: rocksdb
 	cargo build --locked --release $(CROSS_FLAGS) -p cairn --bin cairn
 	@$(call split,$(CARGO_TARGET_DIR)/$(RUST_TARGET)/release/cairn,cairn)
 
+# The client with which `make server` and `make demo` install programs from conda-forge. With `CONDA=` they compile everything.
+export CONDA := $(firstword $(shell type -P micromamba mamba conda))
+
 .PHONY: server
 server: needs ## Build only the server, for a first look, as target/cairn (no root, no Go).
-	env -u ROCKSDB_LIB_DIR CXX='$(CURDIR)/.ci/unity-cxx' cargo build --locked --profile quick -p cairn --bin cairn
+	.ci/quick server
 	@mkdir -p target && cp --remove-destination $(CARGO_TARGET_DIR)/quick/cairn target/cairn
 
 .PHONY: run
@@ -167,9 +174,10 @@ run: server ## Build the server, and start it on port 2379 with its data in defa
 NOT_IN_CHECK := archiver cairn cli datadir e2e engine follower fuzz node operator sim standby
 SLOW_TESTS := generated_states any_state
 .PHONY: check
-check: needs ## Check formats and wording, and test the crates that need no RocksDB (no root, no Go).
+check: needs ## Check formats, wording and types, and test the crates that need no RocksDB (no root, no Go).
 	cargo fmt --all --check
 	.ci/words
+	cargo check $(CARGO_FLAGS) --exclude e2e --exclude fuzz --profile quick --tests --quiet
 	PROPTEST_RNG_SEED=1 cargo test $(CARGO_FLAGS) $(NOT_IN_CHECK:%=--exclude %) --profile quick --tests --quiet -- $(SLOW_TESTS:%=--skip %)
 
 # Of `make deploy`; REGISTRY is also of `make dist`, and YES of `needs`. Only the command line sets them: many shells have such variables for other tools.
@@ -202,12 +210,12 @@ k8s-up: build ## Start a Kubernetes of NODES=1 or 3 on STORE=cairn or etcd, in n
 
 .PHONY: k8s-down
 k8s-down: ## Stop the Kubernetes of k8s-up, and delete its data.
-	@if [ -x $(K8S) ]; then $(K8S) down; else echo "nothing was built, so nothing runs"; fi
+	@for k8s in $(K8S) $(CARGO_TARGET_DIR)/quick/k8s; do [ ! -x $$k8s ] || exec $$k8s down; done; echo "nothing was built, so nothing runs"
 
 .PHONY: demo
-demo: build ## Show three servers, then the operator on a Kubernetes of three nodes, with a cluster that loses its leader.
-	.ci/tools kubernetes etcd35
-	@$(PROGRAMS)/demo
+demo: needs ## Show three servers, then the operator on a Kubernetes of three nodes, with a cluster that loses its leader.
+	.ci/quick demo
+	@$(CARGO_TARGET_DIR)/quick/demo
 
 .PHONY: demo-down
 demo-down: k8s-down ## Remove all that the demo started.

@@ -11,7 +11,7 @@ use e2e::{
 
 use crate::{CLUSTER_SIZE, show::Step};
 
-/// Starts three members of etcd 3.5 on loopback, and replaces them with Cairn, which runs until the result is dropped.
+/// Starts three members of etcd on loopback, and replaces them with Cairn, which runs until the result is dropped.
 pub fn start_members() -> Result<Vec<Server>> {
     let step = Step::begin("Three servers on this machine replace a running etcd");
     // The folder is fixed, because Ctrl-C would leave a temporary folder behind in each run.
@@ -22,7 +22,7 @@ pub fn start_members() -> Result<Vec<Server>> {
     }
 
     let members: Vec<Member> = (0..CLUSTER_SIZE)
-        .map(|number| Member::new(Kind::Etcd35, &format!("etcd-{number}")))
+        .map(|number| Member::new(Kind::Etcd, &format!("etcd-{number}")))
         .collect();
     let old = Server::start_cluster(&folder, &members);
     let program = tool("etcdctl");
@@ -34,7 +34,7 @@ pub fn start_members() -> Result<Vec<Server>> {
         step.show_command(&format!("etcdctl {}", arguments.join(" ")), &outcome.output);
         Ok(())
     };
-    step.report("etcd 3.5 runs with three members");
+    step.report("etcd 3.7 runs with three members");
     show(&["put", "greeting", "hello"])?;
 
     let mut migration = Migration::start(&folder, &old, successors(&old));

@@ -118,7 +118,7 @@ fn attach_or_start_kubernetes() -> Result<Kubernetes> {
         .args(["up", "--nodes", &CLUSTER_SIZE.to_string()])
         .stdout(Stdio::piped())
         .spawn()
-        .context("could not run k8s, which `make build` makes")?;
+        .context("could not run k8s, which `make demo` builds")?;
     let output = child.stdout.take().context("k8s has an output")?;
     let mut is_hint = false;
     for line in BufReader::new(output).lines() {
