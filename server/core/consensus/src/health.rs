@@ -317,18 +317,15 @@ impl Monitor {
             self.episode.is_some() || self.vitals.round_trip > self.tick;
 
         // A follower may need entries from the hung disk. No majority is better off then, until another member leads.
-        let hangs = match blocked_by {
+        let must_hand_over = match blocked_by {
             // A successor whose quorum needs this disk would commit nothing either.
             Some(Reason::HungDisk) => {
                 let is_up = |id: &u64| self.answer_of(*id, now) != Some(Answer::Down);
                 other_voters(driver).filter(is_up).count() >= quorum(driver)
+                    && (self.verdict.reason.is_some() || self.has_better_successor(driver, now))
             }
             reason => reason == Some(Reason::StalledApply),
         };
-        let must_hand_over = hangs
-            && (self.episode.is_some()
-                || self.has_better_successor(driver, now)
-                || self.vitals.delay() >= limit);
         if must_hand_over && driver.node.raft.state == StateRole::Leader {
             self.transfer_leadership(driver, now);
         }
@@ -360,8 +357,11 @@ impl Monitor {
             return;
         };
         let is_better_off = |id| self.is_better_off(id, reason, now);
-        let has_majority =
-            other_voters(driver).filter(|id| is_better_off(*id)).count() >= quorum(driver);
+        // Each round trip of a follower contains the leader's. One that reports a shorter one has not noticed yet.
+        let slows_all =
+            reason == Reason::SlowNetwork && driver.node.raft.state == StateRole::Leader;
+        let has_majority = !slows_all
+            && other_voters(driver).filter(|id| is_better_off(*id)).count() >= quorum(driver);
 
         if let Some(episode) = &mut self.episode {
             let is_probation_over =

@@ -19,6 +19,8 @@ const REGRESSION_SEEDS: &[(&str, u64)] = &[
     ("votes that leave before they are durable", 13),
     ("a follower that drains for its slow leader", 1_039_249_878),
     ("a drain that ends on a slow network", 286_525_733),
+    ("a handover among equally slow disks", 257_093_041),
+    ("a leader that drains for its slow network", 257_093_084),
 ];
 
 /// Runs one world with the default settings, and first prints the command that repeats it.

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use checker::Outcome;
+use consensus::health::Reason;
 use proto::etcdserverpb::{InternalRaftRequest, LeaseGrantRequest, LeaseRevokeRequest};
 use rand::{Rng, seq::SliceRandom};
 
@@ -127,13 +128,7 @@ impl World {
             *self.report.faults.entry(name).or_default() += 1;
             self.schedule_after(0, Event::Start(*id));
         }
-        let mut slow_members = self.network.slow_members.keys();
-        if slow_members.any(|id| {
-            self.hosts[id]
-                .node
-                .as_ref()
-                .is_some_and(|node| node.is_leader)
-        }) {
+        if self.has_slow_leader() {
             return;
         }
 
@@ -161,6 +156,13 @@ impl World {
         {
             assert!(!faulty.contains(&id), "{faults:?}: a watch stays at {id}");
         }
+    }
+
+    fn has_slow_leader(&self) -> bool {
+        let slow_members = self.network.slow_members.keys();
+        slow_members
+            .filter_map(|id| self.hosts[id].node.as_ref())
+            .any(|node| node.is_leader)
     }
 
     fn inject_lasting_fault(&mut self, id: u64) -> &'static str {
@@ -210,13 +212,22 @@ impl World {
     fn run_with_lease(&mut self, voters: &[u64]) -> BTreeSet<u64> {
         let mut drained = BTreeSet::new();
         let (end, mut renewal_due) = (self.now + DURATION, self.now);
+        // A slow leader's first answer can take so long that a follower must take the leader for lost.
+        let (has_slow_leader, mut misled) = (self.has_slow_leader(), BTreeSet::new());
         while self.now < end {
             self.run_until(self.now + STEP);
             for id in voters {
-                if self.is_draining(*id) {
-                    drained.insert(*id);
-                } else {
+                if !self.is_draining(*id) {
                     assert!(!drained.contains(id), "member {id} flaps");
+                    misled.remove(id);
+                    continue;
+                }
+                let reason = self.node(*id).unwrap().monitor.verdict().reason;
+                if has_slow_leader && reason == Some(Reason::NoLeader) {
+                    misled.insert(*id);
+                }
+                if !misled.contains(id) {
+                    drained.insert(*id);
                 }
             }
             let serving = self.serving_members();
