@@ -159,7 +159,10 @@ release-server: rocksdb
 	@$(call split,$(CARGO_TARGET_DIR)/$(RUST_TARGET)/release/cairn,cairn)
 
 # The client with which `make server` and `make demo` install programs from conda-forge. With `CONDA=` they compile everything.
+# Any other value in the shell is ignored: it is usually the folder of an installation.
+ifneq ($(origin CONDA)$(CONDA),environment)
 export CONDA := $(firstword $(shell type -P micromamba mamba conda))
+endif
 
 .PHONY: server
 server: needs ## Build only the server, for a first look, as target/cairn (no root, no Go).
@@ -181,6 +184,7 @@ check: needs ## Check formats, wording and types, and test the crates that need 
 	PROPTEST_RNG_SEED=1 cargo test $(CARGO_FLAGS) $(NOT_IN_CHECK:%=--exclude %) --profile quick --tests --quiet -- $(SLOW_TESTS:%=--skip %)
 
 # Of `make deploy`; REGISTRY is also of `make dist`, and YES of `needs`. Only the command line sets them: many shells have such variables for other tools.
+export SHELL_CONTEXT := $(CONTEXT)
 CONTEXT :=
 ENGINE :=
 NAMESPACE :=
@@ -210,7 +214,9 @@ k8s-up: build ## Start a Kubernetes of NODES=1 or 3 on STORE=cairn or etcd, in n
 
 .PHONY: k8s-down
 k8s-down: ## Stop the Kubernetes of k8s-up, and delete its data.
-	@for k8s in $(K8S) $(CARGO_TARGET_DIR)/quick/k8s; do [ ! -x $$k8s ] || exec $$k8s down; done; echo "nothing was built, so nothing runs"
+	@for k8s in $(K8S) $(CARGO_TARGET_DIR)/quick/k8s; do [ ! -x $$k8s ] || exec $$k8s down; done
+	@! pids=$$(pgrep -d ' ' -f '/k8s [s]upervise .* --lock ') || \
+		! echo "A Kubernetes still runs, from another cache or a deleted one. This command stops it: sudo kill $$pids" >&2
 
 .PHONY: demo
 demo: needs ## Show three servers, then the operator on a Kubernetes of three nodes, with a cluster that loses its leader.
@@ -219,6 +225,7 @@ demo: needs ## Show three servers, then the operator on a Kubernetes of three no
 
 .PHONY: demo-down
 demo-down: k8s-down ## Remove all that the demo started.
+	@rm -rf '$(CARGO_TARGET_DIR)/quick/demo-data'
 
 .PHONY: test
 test: needs ## Run the gate: the lints, and all tests that are not ignored (root).

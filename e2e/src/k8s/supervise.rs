@@ -338,7 +338,7 @@ pub fn wait_ready(
 
 /// The options of the Kubernetes instance that `make k8s-up` starts. Each user has one, in the user's cache folder.
 fn user_options(nodes: usize, store: Store) -> Result<Options> {
-    let cache = match env::var_os("XDG_CACHE_HOME") {
+    let cache = match env::var_os("XDG_CACHE_HOME").filter(|cache| !cache.is_empty()) {
         Some(cache) => PathBuf::from(cache),
         None => PathBuf::from(env::var_os("HOME").context("HOME is not set")?).join(".cache"),
     };
@@ -406,6 +406,10 @@ pub fn send_command(supervisor: &mut Child, command: u8) {
     }
 }
 
+fn wrappers_folder(layout: &Layout) -> PathBuf {
+    layout.root().with_file_name("bin")
+}
+
 /// Writes wrapper scripts that run commands inside the Kubernetes instance, and returns their folder. Also installs the
 /// kubectl plugin. `k8s_program` is the path of this program.
 fn write_wrappers(layout: &Layout, k8s_program: &Path) -> Result<PathBuf> {
@@ -413,7 +417,7 @@ fn write_wrappers(layout: &Layout, k8s_program: &Path) -> Result<PathBuf> {
     let plugin = layout.program("kubectl-cairn");
     symlink(k8s_program.with_file_name("kubectl-cairn"), plugin)?;
 
-    let folder = layout.root().with_file_name("bin");
+    let folder = wrappers_folder(layout);
     fs::create_dir_all(&folder)?;
     let k8s_program = k8s_program.display();
     for name in ["kubectl", "helm", "etcdctl"] {
@@ -440,10 +444,12 @@ pub fn down() -> Result<()> {
         })?;
         println!("the Kubernetes and all that belonged to it is gone");
     } else {
-        println!("no Kubernetes is running");
+        println!("no Kubernetes is running in {}", layout.root().display());
     }
 
     cgroups::remove_orphaned()?;
+    // They are on the user's PATH, where they would hide the real kubectl and helm.
+    remove_folder(&wrappers_folder(&layout))?;
     remove_folder(layout.root())
 }
 

@@ -1,6 +1,7 @@
 //! The scripts in `.ci` that can harm a machine, or claim a proof that does not exist.
 
 mod deploy;
+mod first_run;
 
 use std::{env, fs, os::unix::fs::PermissionsExt, path::Path, process::Command};
 
@@ -91,7 +92,10 @@ fn installation_on_a_terminal_needs_consent() {
     let checkout = Checkout::new();
     for (answer, command, asks, installs) in [
         ("y\n", ".ci/needs command=absent", true, true),
+        ("YES\n", ".ci/needs command=absent", true, true),
         ("n\n", ".ci/needs command=absent", true, false),
+        ("n\n", ".ci/needs command=absent < /dev/null", true, false),
+        ("y\n", ".ci/needs command=absent < /dev/null", true, true),
         ("\n", ".ci/needs command=absent > log 2>&1", true, false),
         ("", "YES=1 .ci/needs command=absent", false, true),
     ] {
@@ -113,9 +117,17 @@ fn all_problems_are_named_before_any_installation() {
     let checkout = Checkout::new();
     checkout.stand_in("bin/node", "echo v18.19.0");
     checkout.stand_in("bin/go", "[ $2 != GOVERSION ] || echo go1.19.8");
-    let outcome = checkout.run(".ci/needs command=absent node=22 go disk=9000000 memory=9000000");
+    let outcome = checkout.run(
+        "XDG_CACHE_HOME='/a b' .ci/needs command=absent node=22 go disk=9000000 memory=9000000",
+    );
     assert_eq!((outcome.code, &*outcome.output), (1, ""));
-    for problem in ["Node 18.19.0", "Go 1.19.8", "GB free", "MB of memory"] {
+    for problem in [
+        "Node 18.19.0",
+        "Go 1.19.8",
+        "GB free",
+        "MB of memory",
+        "without spaces",
+    ] {
         assert!(outcome.errors.contains(problem), "{outcome:?}");
     }
 }

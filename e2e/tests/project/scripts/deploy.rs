@@ -46,6 +46,7 @@ fn images_take_the_way_that_fits_the_context() {
     for (variables, expected) in [
         ("", "kind load image-archive --name mine /"),
         ("CONTEXT=k3d-a", "k3d image import --cluster a /"),
+        ("SHELL_CONTEXT=other FAILS=get-contexts", "--name mine /"),
         ("CONTEXT=b PROFILE=c", "minikube --profile c image load /"),
         (
             "REGISTRY=r.test/a/",
@@ -79,6 +80,7 @@ fn refusal_comes_before_the_build() {
     for (variables, reason) in [
         ("YES=", "Nothing was changed"),
         ("CONTEXT=production", "REGISTRY="),
+        ("SHELL_CONTEXT=kind-other", "make deploy CONTEXT="),
         ("CONTEXT=kind-elsewhere", "kind does not find"),
         ("REGISTRY=team", "REGISTRY is a host"),
         ("NAMESPACE=Prod", "lowercase"),
