@@ -115,13 +115,12 @@ impl Rules {
     pub fn parse(bytes: &[u8]) -> Result<Self, Error> {
         let text = str::from_utf8(bytes)
             .map_err(|_| Error("it is not UTF-8: save it in that encoding".into()))?;
+        let invalid = |problem: String| Error(problem + &units::no_break_space_hint(text));
         // Skip a byte order mark.
         let rules: Option<Self> = serde_saphyr::from_str(text.trim_start_matches('\u{feff}'))
-            .map_err(|error| {
-                Error(error.without_snippet().to_string() + &units::no_break_space_hint(text))
-            })?;
+            .map_err(|error| invalid(error.without_snippet().to_string()))?;
         let rules = rules.unwrap_or_default();
-        rules.check().map_err(Error)?;
+        rules.check().map_err(invalid)?;
         Ok(rules)
     }
 
@@ -173,7 +172,8 @@ impl Rules {
                 .find_map(|(index, rule)| {
                     let problem = rule
                         .find_unmatchable_name(&rules[..index])
-                        .or_else(|| rule.find_pattern_in_prefix())?;
+                        .or_else(|| rule.find_pattern_in_prefix())
+                        .or_else(|| rule.find_space_around_prefix())?;
                     Some(format!("{list_name}[{index}]: {problem}"))
                 })
         })
@@ -291,6 +291,13 @@ impl Rule {
             .replace(USER_PLACEHOLDER, "")
             .contains(PATTERN_CHARACTERS);
         is_pattern.then(|| format!("keyPrefix {prefix:?} {advice} /home/{USER_PLACEHOLDER}/"))
+    }
+
+    /// YAML strips ordinary spaces from an unquoted value, but not those that come with text copied from a web page.
+    fn find_space_around_prefix(&self) -> Option<String> {
+        let prefix = self.prefix.as_ref().or(self.key_prefix.as_ref())?;
+        (prefix.trim() != prefix.trim_ascii())
+            .then(|| format!("{prefix:?} begins or ends with a no-break space: remove it"))
     }
 
     /// Validates a rule of the `clients` list. `earlier` are the rules before it.

@@ -137,6 +137,7 @@ fn invalid_file_is_refused_with_location() {
         ),
         ("fairShare: {seats: 0}", "fairShare.seats"),
         ("maxWaitSeconds: 61", "0 to 60"),
+        ("clients:\n- name: a*\u{a0}", "line 2 has a no-break space"),
         (
             "clients:\n- name: a\n  watches:\u{a0}1",
             "line 3 has a no-break space",
@@ -157,6 +158,7 @@ fn unmatchable_rule_is_reported() {
     for (text, expected_text) in [
         ("prefixes: [{prefix: '/events/*'}]", "prefixes[0]: prefix"),
         ("prefixes: [{prefix: '/home/{user}/'}]", "as in /events/"),
+        ("prefixes: [{prefix: /events/\u{a0}}]", "no-break space"),
         (
             "clients: [{name: a, storedBytes: 1, keyPrefix: '/{name}/'}]",
             "/home/{user}/",

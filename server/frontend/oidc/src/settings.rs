@@ -82,6 +82,10 @@ pub(crate) enum KeySource {
 /// Parses and validates the file of issuers, which is YAML or JSON.
 pub(crate) fn parse(bytes: &[u8]) -> Result<Vec<Issuer>, String> {
     let text = str::from_utf8(bytes).map_err(|_| "it is not UTF-8")?;
+    parse_text(text).map_err(|problem| problem + &units::no_break_space_hint(text))
+}
+
+fn parse_text(text: &str) -> Result<Vec<Issuer>, String> {
     if text.trim().is_empty() {
         return Err("it is empty; for no issuers, write \"issuers: []\"".to_owned());
     }
@@ -89,7 +93,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Vec<Issuer>, String> {
         // The first line has the problem and its position. The others quote the file.
         let error = error.to_string();
         let line = error.lines().next().unwrap_or_default();
-        line.trim_start_matches("error: ").to_owned() + &units::no_break_space_hint(text)
+        line.trim_start_matches("error: ").to_owned()
     })?;
     if file.issuers.len() > MAX_ISSUERS {
         return Err(format!("it has more than {MAX_ISSUERS} issuers"));

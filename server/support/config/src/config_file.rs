@@ -49,11 +49,19 @@ pub(crate) fn parse(
         Some(other) => return Err(invalid(format!("{other} is no setting: write name: value"))),
     };
 
+    // Such a space stays in a value, as in etcd. After `data-dir` it names another directory.
+    if !space_hint.is_empty() {
+        warnings.push(format!(
+            "the config file may not mean what it shows{space_hint}"
+        ));
+    }
+
     let mut settings = FileSettings {
         path,
         space_hint: &space_hint,
         values: BTreeMap::new(),
         misspelled: Vec::new(),
+        last_flag_prefix: "",
         warnings,
     };
     for (key, value) in entries {
@@ -75,6 +83,7 @@ pub(crate) fn parse(
             }
         };
 
+        settings.last_flag_prefix = flag_prefix;
         let entries = match value {
             Node::Mapping(entries) => entries,
             // A section whose settings are all commented out.
@@ -104,8 +113,10 @@ struct FileSettings<'a> {
     /// Ends each complaint, because such a space may be its cause.
     space_hint: &'a str,
     values: BTreeMap<&'static str, String>,
-    /// The flags and sections that ignored keys seem to mean.
+    /// The flags and sections that ignored keys seem to mean, without their hyphens.
     misspelled: Vec<String>,
+    /// That of the last section. A key that is indented with no-break spaces is outside of it, but was meant for it.
+    last_flag_prefix: &'static str,
     warnings: &'a mut Vec<String>,
 }
 
@@ -174,16 +185,22 @@ impl FileSettings<'_> {
         let meant = format!("{flag_prefix}{spelling}");
         let is_known =
             find(&meant).is_some() || [CLIENT_TLS_SECTION, PEER_TLS_SECTION].contains(&&*meant);
-        let hint = match () {
-            () if !written.is_ascii() => self.space_hint.to_owned(),
-            () if is_known && spelling != written => {
-                format!("; it has no effect unless you write {spelling:?}")
-            }
-            () => removal_hint(key),
+        let hint = if is_known && spelling != written {
+            format!("; it has no effect unless you write {spelling:?}")
+        } else {
+            removal_hint(key)
         };
         self.warnings
             .push(format!("unrecognized key {key:?} in the config file{hint}"));
-        self.misspelled.push(meant);
+
+        let is_indented = key.starts_with(char::is_whitespace);
+        let section = if is_indented {
+            self.last_flag_prefix
+        } else {
+            ""
+        };
+        self.misspelled
+            .push(format!("{section}{meant}").replace('-', ""));
     }
 
     /// Says so if an ignored key was the only one to demand certificates at a port.
@@ -194,7 +211,8 @@ impl FileSettings<'_> {
         ] {
             let flags =
                 ["trusted-ca-file", "client-cert-auth"].map(|name| format!("{prefix}{name}"));
-            let is_meant = |key: &String| key == section || flags.contains(key);
+            let names = [section, &flags[0], &flags[1]].map(|name| name.replace('-', ""));
+            let is_meant = |key: &String| names.contains(key);
             let is_set = |flag: &String| {
                 let value = self.values.get(flag.as_str());
                 value.is_some_and(|value| !["", "false"].contains(&value.as_str()))

@@ -246,6 +246,8 @@ pub(crate) fn parse(
 
     let flags = FlagValues(&values);
     let log = Log::from_flags(&flags)?;
+    // A member that does not start logs no warnings, but an ignored key may be the cause of its error.
+    let causes: String = warnings.iter().flat_map(|text| ["; ", text]).collect();
     match Config::from_flags(&flags, log.clone(), warnings) {
         Ok(config) => Ok(Command::Run(Box::new(Config {
             file,
@@ -253,6 +255,7 @@ pub(crate) fn parse(
             ..config
         }))),
         // As in etcd, a file's log settings apply only if the whole file is valid.
+        Err(Error::Invalid(error)) if file.is_some() => Err(Error::Invalid(error + &causes)),
         Err(error) if file.is_some() => Err(error),
         Err(error) => Err(Error::Logged(error.to_string(), Box::new(log))),
     }

@@ -369,7 +369,18 @@ fn misspelled_key_in_config_file_is_explained() {
             "\"client-cert-auth\"",
             None,
         ),
+        (
+            "peer-transport-security:\n\u{a0}\u{a0}trusted-ca-file: ca\n",
+            "line 2 has a no-break space",
+            Some("peer"),
+        ),
+        (
+            "peer-transport-security:\n  trustedCAFile: ca\n",
+            "trustedcafile",
+            Some("peer"),
+        ),
         ("data_dir: d\n", "\"data-dir\"", None),
+        ("data-dir: d\u{a0}\n", "line 1 has a no-break space", None),
     ] {
         let text = warnings(file);
         let port = ["client", "peer"]
@@ -385,6 +396,10 @@ fn misspelled_key_in_config_file_is_explained() {
     };
     assert!(error("# a\u{a0}comment\nname:\u{a0}m\n").contains("line 2 has a no-break space"));
     assert!(error("pre-vote: true\u{a0}\n").contains("line 1 has a no-break space"));
+    assert!(
+        error("election-timeout: 100\nheartbeat_interval: 10\n")
+            .contains("write \"heartbeat-interval\"")
+    );
 }
 
 #[test]
