@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/cairn
-export CARGO_TARGET_DIR ?= $(CACHE)/target
+export CARGO_TARGET_DIR := $(abspath $(or $(CARGO_TARGET_DIR),$(CACHE)/target))
 # Checkouts share only their dependencies there. clippy replaces the wrapper, but starts again when its folder changes.
 export RUSTC_WORKSPACE_WRAPPER := $(CURDIR)/.ci/rustc
 export CLIPPY_CONF_DIR := $(CURDIR)
@@ -58,7 +58,7 @@ fmt: ## Format every crate and Go package.
 needs_of = $(if $(filter $(1),$(MAKECMDGOALS)),$(2))
 NEEDS = $(CROSS_NEEDS) $(call needs_of,advisories,rust disk=5) \
 	$(call needs_of,run server release release-server rocksdb fuzz,server) \
-	$(call needs_of,check,server disk=10 memory=4) \
+	$(call needs_of,check,server command=git disk=10 memory=4) \
 	$(call needs_of,build sim clippy,workspace) \
 	$(call needs_of,lint,workspace go) \
 	$(call needs_of,lint formats test deps,go command=shellcheck) \
