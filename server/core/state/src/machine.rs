@@ -46,8 +46,9 @@ pub(crate) const CLUSTER_VERSION_KEY: &[u8] = b"clusterVersion";
 pub(crate) const DOWNGRADE_KEY: &[u8] = b"downgrade";
 
 /// A batch ends early once its rows and responses reach this size. Limiting the entries' size would not suffice: a
-/// small entry can delete many keys, copy a long value, or have a long response.
-const MAX_BATCH_BYTES: usize = 16 << 20;
+/// small entry can delete many keys, copy a long value, or have a long response. It is no more than plain puts make of a
+/// batch of entries, because a batch is in memory several times on its way to disk, and each memtable overshoots by one.
+const MAX_BATCH_BYTES: usize = 8 << 20;
 /// A batch also ends early once it has this many puts. That is the capacity of the store's cache, so prefetched keys
 /// are not evicted before they are used.
 pub(crate) const MAX_BATCH_PUTS: usize = 32_768;

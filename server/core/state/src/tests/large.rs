@@ -103,9 +103,9 @@ fn batch_ends_early_after_copying_long_values() {
     while !rest.is_empty() {
         let response_limit = |_: u64| Some(usize::MAX);
         let outcome = machine.apply(rest, NOW, &response_limit).unwrap();
-        // A batch ends with the entry at which it reaches 16 MiB, so it stays below 18 values of 1 MiB.
+        // A batch ends with the entry at which it reaches 8 MiB, so it stays below 10 values of 1 MiB.
         let with_previous_values = false;
-        assert!(outcome.changes.event_bytes(with_previous_values) < 18 * VALUE_BYTES);
+        assert!(outcome.changes.event_bytes(with_previous_values) < 10 * VALUE_BYTES);
         rest = outcome.rest_of(rest);
         reply_ids.extend(outcome.replies.into_iter().map(|(id, _)| id));
     }
