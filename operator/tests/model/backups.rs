@@ -513,6 +513,43 @@ fn failed_restore_restarts_old_members() {
 }
 
 #[test]
+fn restore_after_a_cancelled_one_takes_its_safety_backup() {
+    let request_restore_that_hangs = Action::ChangeWorld(|world| {
+        world.block_pod_start("db-3");
+        request_restore(world, json!({ "to": {} }));
+    });
+    let is_starting = Expect::Predicate(|world| restore_status(world)["phase"] == "Starting");
+    // The old members need two minutes to start again, as when their volumes attach slowly.
+    let cancel = Action::ChangeWorld(|world| {
+        for member in ["db-0", "db-1", "db-2"] {
+            world.block_pod_start(member);
+        }
+        world.store.remove("etcdrestores", "undo");
+    });
+    // The second restore begins while the members are stopped, or when their new pods exist.
+    for passes_between_restores in [0, 12] {
+        let world = world_after(&scenario_with_backups(
+            backup_spec_with_replicas(3),
+            vec![
+                request_restore_that_hangs
+                    .clone()
+                    .then_wait_for(is_starting),
+                Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_continue(),
+                cancel.clone().then_continue(),
+                Action::ReconcileTimes(passes_between_restores).then_continue(),
+                REQUEST_RESTORE.then_continue(),
+                Action::ReconcileTimes(24).then_continue(),
+                Action::ChangeWorld(World::unblock_pod_starts).then_wait_for(RESTORE_COMPLETED),
+                WAIT_UNTIL_SETTLED,
+            ],
+        ));
+        let status = restore_status(&world);
+        assert!(status["previousHistory"].is_string(), "{status}");
+        assert_eq!(pvc_retirement_reason(&world, "db-0"), "Restore");
+    }
+}
+
+#[test]
 fn the_warnings_of_a_restore_are_reported() {
     let warn =
         Action::ChangeWorld(|world| world.archive.warnings.push("it has later writes".into()));

@@ -4,13 +4,14 @@ use contract::Action;
 use crds::EtcdClusterStatus;
 
 use crate::{
-    facts::{Facts, quorum},
+    facts::{Facts, pods::READY_TIMEOUT, quorum},
     message::{ConditionReason, Reason},
     observed::{
         Observed,
         member::{ObservedMember, ObservedStatefulSet},
         pod::ObservedPod,
     },
+    time::saturating_add,
 };
 
 /// A member's pod, if it runs and is not terminating.
@@ -117,6 +118,32 @@ pub(crate) fn is_available(facts: &Facts<'_>) -> bool {
         return has_quorum_that_rejects_operator(facts);
     }
     !facts.voters.is_empty() && facts.healthy_voter_count() >= quorum(facts.voters.len())
+}
+
+/// Whether members are starting, and will form a quorum with those that run. After a stop by the operator, the time
+/// since the quorum was lost does not tell.
+pub(crate) fn is_quorum_starting(facts: &Facts<'_>) -> bool {
+    let observed = facts.observed;
+    let is_starting = |number: &i64| {
+        let member = &observed.members[number];
+        let pod = member.pod.as_ref().filter(|pod| !pod.deleting);
+        let is_new = pod.is_none_or(|pod| {
+            pod.start_refusal.is_none()
+                && pod
+                    .created
+                    .is_some_and(|created| observed.now < saturating_add(created, READY_TIMEOUT))
+        });
+        let is_stopped = live_stateful_set(member).is_some_and(|set| set.stopped);
+        (is_new || is_stopped)
+            && !observed.should_stop(*number)
+            && facts.unreachable_reason(*number).is_none()
+            && data_loss(facts, *number).is_none()
+    };
+    let former_voters = facts.members_with_run_record();
+    let expected = former_voters
+        .iter()
+        .filter(|number| is_starting(number) || facts.is_responding(**number));
+    former_voters.iter().any(is_starting) && expected.count() >= quorum(former_voters.len())
 }
 
 /// Whether a quorum of members is ready and rejects only the operator, which cannot authenticate.

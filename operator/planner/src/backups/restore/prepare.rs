@@ -21,7 +21,8 @@ use crate::{
     },
     facts::{
         Facts,
-        members::{is_available, running_pod},
+        members::{is_available, is_quorum_starting, running_pod},
+        pods::READY_TIMEOUT,
         updates::version_problem,
     },
     message::Reason,
@@ -41,8 +42,10 @@ use crate::{
     time::saturating_add,
 };
 
-/// The safety backup is skipped if the cluster has had no quorum for this long.
+/// A shorter time without a quorum may be an election.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
+
+const AWAITING_QUORUM: &str = "waiting to see whether the members regain a quorum";
 
 /// The phases of a restore that run while the old cluster serves.
 pub(crate) fn prepare_restore(facts: &Facts<'_>) -> Option<Verdict> {
@@ -210,27 +213,40 @@ impl Restore<'_> {
             _ if self.member().is_some() => {
                 Some(self.fail_restore("another member got the same name"))
             }
-            RestorePhase::BackingUp => self
-                .fail_if_cancelled()
-                .or_else(|| self.take_safety_backup()),
-            _ => self.fail_if_cancelled().or_else(|| self.fill_volume()),
+            phase => self.fail_if_cancelled().or_else(|| match phase {
+                _ if self.awaits_quorum() => self.report_step(phase, AWAITING_QUORUM),
+                RestorePhase::BackingUp => self.take_safety_backup(),
+                _ => self.fill_volume(),
+            }),
         }
+    }
+
+    /// Whether the cluster is unavailable, but may be about to serve again. A restore skips its safeguards for a cluster
+    /// that is unavailable, so it must not take an election or a start of the members for a lost quorum.
+    fn awaits_quorum(&self) -> bool {
+        let (facts, progress) = (self.facts, self.progress());
+        if progress.is_bootstrap || is_available(facts) {
+            return false;
+        }
+        let has_lasted = |since, timeout| saturating_add(since, timeout) <= facts.observed.now;
+        let available = facts.observed.status.condition(condition::AVAILABLE);
+        let outlasts_election = available.is_some_and(|available| {
+            available.status != "True"
+                && has_lasted(available.last_transition_time.0, QUORUM_TIMEOUT)
+        });
+        !outlasts_election
+            || (is_quorum_starting(facts) && !has_lasted(progress.since, READY_TIMEOUT))
     }
 
     /// The phase BackingUp: takes a backup of the current data, unless the cluster has no quorum.
     fn take_safety_backup(&self) -> Option<Step> {
         let observed = self.facts.observed;
-        let available = observed.status.condition(condition::AVAILABLE);
-        let is_unavailable_too_long = available.is_some_and(|available| {
-            available.status != "True"
-                && saturating_add(available.last_transition_time.0, QUORUM_TIMEOUT) <= observed.now
-        });
         let pod = current_task_pod_name(self.facts)?;
         match self.task_result::<BaseInfo>(&pod) {
             Some(Ok(base)) => Some(self.advance(RestorePhase::Restoring, |progress| {
                 progress.saved_in = Some(base.history)
             })),
-            _ if is_unavailable_too_long => Some(self.advance(RestorePhase::Restoring, |_| {})),
+            _ if !is_available(self.facts) => Some(self.advance(RestorePhase::Restoring, |_| {})),
             Some(Err(error)) => Some(self.fail_restore(&format!(
                 "the safety backup failed: {error}. To restore without one, set skipSafetyBackup"
             ))),
