@@ -209,7 +209,9 @@ fn gap_between(
         (before.last < followed_index && (has_log || has_earlier_log)) || (has_log && was_replayed)
     };
 
-    let cause = match listing.marks.iter().find(is_in_gap) {
+    // A check that runs while the archive is emptied marks its object as damaged. That is not the cause.
+    let marks = listing.marks.iter().filter(is_in_gap);
+    let cause = match marks.min_by_key(|mark| !matches!(mark, DamageMark::Emptied(_))) {
         Some(DamageMark::Emptied(_)) => Cause::Emptied,
         Some(mark) => Cause::Damaged(*mark),
         None => Cause::Missing(before.filter(should_have_log)?.last),
@@ -310,6 +312,18 @@ mod tests {
         // The object with entry 11 was marked as lost, but is listed again: it was copied back.
         assert_eq!(causes_with(DamageMark::Lost(11)), []);
         assert_eq!(causes_with(DamageMark::Emptied(0)), [Cause::Emptied]);
+    }
+
+    #[test]
+    fn emptied_archive_explains_a_damaged_base() {
+        // Before and after the base that follows the loss.
+        for bases in [&[][..], &[30]] {
+            let listing = Listing {
+                marks: vec![DamageMark::Base(base(5).name), DamageMark::Emptied(5)],
+                ..history_with(bases, &[])
+            };
+            assert_eq!(causes(&listing), [Cause::Emptied], "{bases:?}");
+        }
     }
 
     #[test]
