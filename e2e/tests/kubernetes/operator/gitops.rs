@@ -220,18 +220,27 @@ impl Fixture {
         self.kubectl(&format!(
             "annotate etcd db --namespace=copy --overwrite cairn.dev/adopt={uid}"
         ));
-        let stalled = r#".status.conditions[?(@.type=="Stalled")]"#;
         let copy = "etcd/db --namespace=copy";
-        let advice = self.k8s.wait_for("the advice", TIMEOUT, || {
-            let message = self.kubectl(&format!(
-                "get {copy} --output=jsonpath={{{stalled}.message}}"
-            ));
-            Ok(message
-                .split_once("run: kubectl ")
-                .map(|(_, advice)| advice.replace('\'', "")))
-        });
-        self.kubectl(&advice.unwrap());
+        let advice_after = |condition: &str, words: &str| {
+            let path = format!(r#".status.conditions[?(@.type=="{condition}")].message"#);
+            let advice = self.k8s.wait_for(words, TIMEOUT, || {
+                let message = self.kubectl(&format!("get {copy} --output=jsonpath={{{path}}}"));
+                Ok(message
+                    .split_once(words)
+                    .map(|(_, advice)| advice.replace('\'', "")))
+            });
+            advice.unwrap()
+        };
+        self.kubectl(&advice_after("Stalled", "run: kubectl "));
         self.kubectl(&format!("wait {copy} --for=condition=Ready --timeout=8m"));
+
+        // The copied archive still names the original cluster as its owner.
+        let token = advice_after("BackupHealthy", "cairn.dev/take-archive to ");
+        self.run_doc_command(
+            "docs/kubernetes/gitops.md",
+            "cairn.dev/take-archive",
+            &[("TOKEN", token.trim())],
+        );
         self.wait_health(copy, "Healthy");
 
         assert_eq!(self.orders_in("copy"), "2\n1\n");
