@@ -42,7 +42,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # Tests read the charts of released commits.
+          # Tests read the charts of the last release.
           fetch-depth: 0
           persist-credentials: false
       # The runner has not loaded this module, and only the runner has the modules of its kernel.

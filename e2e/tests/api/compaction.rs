@@ -236,39 +236,3 @@ async fn compact_amid_writes(reader: Kind) {
     let reopened = Server::start(reader, cairn_folder.path(), &[]);
     assert_same_history([&etcd, &reopened], revisions).await;
 }
-
-/// The two versions take turns on one data directory. Up to 0.2.2, a release leaves a gap in the index of changes.
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs an earlier release: make full SHARD=releases"]
-async fn history_survives_upgrades_and_rollbacks() {
-    const TXN_KEYS: usize = 100;
-    let [etcd_folder, cairn_folder] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let etcd = Server::start(Kind::Etcd, etcd_folder.path(), &[]);
-    let old = Kind::CairnRelease(previous::BEFORE_INDEX_OF_CHANGES);
-
-    // One transaction is less than a chunk of the index, which the next start can make up for. Ten are more.
-    let turns = [
-        (old, 10),
-        (Kind::Cairn, 10),
-        (old, 1),
-        (Kind::Cairn, 10),
-        (old, 10),
-    ];
-    let mut revision = 1;
-    for (kind, transactions) in turns.into_iter().chain([(Kind::Cairn, 10); 2]) {
-        let mut cairn = Server::start(kind, cairn_folder.path(), &[]);
-        for _ in 0..transactions {
-            // Each transaction changes half of the previous one's keys, and creates as many.
-            let first = revision as usize * TXN_KEYS / 2;
-            for url in [etcd.url(), cairn.url()] {
-                put_all(url, (first..).take(TXN_KEYS)).await;
-            }
-            revision += 1;
-        }
-        for age in [0, 5, 10, 15] {
-            let revisions = [1, 2, 3].map(|older| (revision - age - older).max(1));
-            assert_same_history([&etcd, &cairn], revisions).await;
-        }
-        assert!(cairn.stop().success());
-    }
-}

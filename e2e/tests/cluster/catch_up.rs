@@ -1,5 +1,5 @@
 //! A member that has fallen behind receives a snapshot. Between two Cairn members it consists of RocksDB files. If one
-//! side is etcd or Cairn's first release, it is etcd's database file.
+//! side is etcd, it is etcd's database file.
 
 use std::time::{Duration, Instant};
 
@@ -46,9 +46,7 @@ async fn catch_up(sender_kind: Kind, receiver_kind: Kind) -> String {
     }
     let began = Instant::now();
     let mut round = 0;
-    // Only Cairn reports its truncations. etcd truncates its raft log every 20 entries, so `ROUNDS` is enough there.
-    let reports_truncations = !matches!(sender_kind, Kind::Etcd | Kind::Etcd36);
-    while round < ROUNDS || (reports_truncations && !lag.needs_snapshot(&servers[..2])) {
+    while round < ROUNDS || !lag.needs_snapshot(&servers[..2]) {
         assert!(began.elapsed() < TIMEOUT, "the logs are not shortened");
         for key in 0..10 {
             put(servers[0].url(), &format!("{round}/{key}"), &value).await;
@@ -155,25 +153,12 @@ async fn cairn_receives_database_from_etcd() {
 #[tokio::test]
 #[ignore = "runs an earlier release: make full SHARD=releases"]
 async fn released_cairn_sends_and_receives_snapshots() {
-    for release in previous::releases_to_test() {
-        // The oldest release exchanges only database files, and logs no format. Later releases exchange engine files.
-        let (expected_format, forbidden_format, release_log_line) = if release == previous::oldest()
-        {
-            (
-                DATABASE_FORMAT,
-                ENGINE_FILES_FORMAT,
-                "saved a received snapshot",
-            )
-        } else {
-            (ENGINE_FILES_FORMAT, DATABASE_FORMAT, ENGINE_FILES_FORMAT)
-        };
-        // The release first sends a snapshot, and then receives one. The log is always the receiver's.
-        let log = catch_up(Kind::CairnRelease(release), Kind::Cairn).await;
+    let release = Kind::CairnRelease(previous::newest());
+    for (sender, receiver) in [(release, Kind::Cairn), (Kind::Cairn, release)] {
+        let log = catch_up(sender, receiver).await;
         assert!(
-            log.contains(expected_format) && !log.contains(forbidden_format),
+            log.contains(ENGINE_FILES_FORMAT) && !log.contains(DATABASE_FORMAT),
             "{log}"
         );
-        let log = catch_up(Kind::Cairn, Kind::CairnRelease(release)).await;
-        assert!(log.contains(release_log_line), "{log}");
     }
 }

@@ -2,11 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use e2e::{Etcdctl, Server, tool};
+use e2e::{Etcdctl, Kind, Server, tool};
 use serde_json::Value;
 
 /// How long an election may take on a busy machine.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The entries that etcd keeps before its snapshot, with `short_log_flags`.
+const ETCD_CATCH_UP_ENTRIES: u64 = 5;
 
 /// The position of a stopped member in the raft log.
 pub(crate) struct Lag {
@@ -33,7 +35,7 @@ impl Lag {
         }
     }
 
-    /// Whether all of `others`, which must be Cairn members, have dropped the next entry that the stopped member needs.
+    /// Whether all of `others` have dropped the next entry that the stopped member needs.
     pub(crate) fn needs_snapshot(&self, others: &[Server]) -> bool {
         others
             .iter()
@@ -41,14 +43,20 @@ impl Lag {
     }
 }
 
-/// The index of the first entry in the server's WAL, as logged at its last truncation, or 0 if there was none.
+/// An index before which the server's log has no entries, as logged at its last truncation, or 0 if there was none.
 fn first_index(server: &Server) -> u64 {
+    // etcd logs only its snapshots, after each of which it truncates the log.
+    let (message, field, entries_kept) = match server.kind() {
+        Kind::Cairn | Kind::CairnRelease(_) => ("compacted Raft logs", "first-index", 0),
+        _ => ("saved snapshot", "snapshot-index", ETCD_CATCH_UP_ENTRIES),
+    };
     let log_output = server.log();
     // Skip a line that does not parse: the server may still be writing its last line.
     log_output
         .lines()
         .rev()
-        .filter(|line| line.contains("compacted Raft logs"))
+        .filter(|line| line.contains(message))
         .find_map(|line| serde_json::from_str::<Value>(line).ok())
-        .map_or(0, |line| line["first-index"].as_u64().unwrap())
+        .map_or(0, |line| line[field].as_u64().unwrap())
+        .saturating_sub(entries_kept)
 }

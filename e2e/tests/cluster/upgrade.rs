@@ -6,22 +6,15 @@ use e2e::{
     Kind, Member, Server,
     client::{short_log_flags, wait_for_equal_hashes},
     load::{Load, Options, Targets},
-    previous::{self, Release},
+    previous,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "runs an earlier release: make full SHARD=releases"]
 async fn released_cluster_is_upgraded_under_load() {
-    for release in previous::releases_to_test() {
-        upgrade(release).await;
-    }
-}
-
-/// Upgrades a three-member cluster from `release` to this build, one member at a time.
-async fn upgrade(release: Release) {
     let folder = tempfile::tempdir().unwrap();
     let members = ["a", "b", "c"].map(|name| {
-        let member = Member::new(Kind::CairnRelease(release), name);
+        let member = Member::new(Kind::CairnRelease(previous::newest()), name);
         member.with_flags(short_log_flags(Kind::Cairn))
     });
     let all_members: Vec<&Member> = members.iter().collect();

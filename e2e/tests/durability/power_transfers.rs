@@ -11,9 +11,8 @@ use std::{
 
 use e2e::{
     Kind, Member, Server,
-    client::{channel, eventually},
+    client::{channel, eventually, short_log_flags},
     powerfs::{CutTrigger, PowerFs},
-    previous,
     process::export,
     setting,
 };
@@ -39,10 +38,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const NEVER: CutTrigger = CutTrigger::AfterCalls(u64::MAX);
 /// The name of the exported directory.
 const EXPORTED: &str = "exported";
-const SHORT_LOG_FLAGS: [&str; 2] = [
-    "--cairn-wal-segment-bytes=65536",
-    "--snapshot-catchup-entries=10",
-];
 
 /// Returns the number of power cuts for one of the three tests, and the random generator that chooses their moments.
 fn cut_count_and_rng(test_name: &str) -> (u64, StdRng) {
@@ -287,14 +282,13 @@ async fn snapshot_install_survives_power_cuts() {
     .await;
 }
 
-/// The first release sends a database instead of the engine's files.
+/// etcd sends a database instead of the engine's files.
 #[tokio::test]
-#[ignore = "runs an earlier release: make full SHARD=power"]
+#[ignore = "the gate cuts the installation of engine files: make full SHARD=power"]
 async fn database_install_survives_power_cuts() {
     let (cut_count, mut rng) = cut_count_and_rng("database install");
-    let sender = Kind::CairnRelease(previous::oldest());
     cut_during_installs(
-        sender,
+        Kind::Etcd,
         r#""form":"Database""#,
         cut_count.div_ceil(2),
         &mut rng,
@@ -312,10 +306,7 @@ async fn cut_during_installs(
 ) {
     let folder = tempfile::tempdir().unwrap();
     let mut disk = PowerFs::new(rng.random());
-    let member = |kind, name| {
-        let flags = SHORT_LOG_FLAGS.map(str::to_owned).to_vec();
-        Member::new(kind, name).with_flags(flags)
-    };
+    let member = |kind, name| Member::new(kind, name).with_flags(short_log_flags(kind));
     let members = [
         member(sender_kind, "a"),
         member(sender_kind, "b"),
@@ -344,8 +335,6 @@ async fn cut_during_installs(
         while !lag.needs_snapshot(&others) {
             assert!(began.elapsed() < TIMEOUT, "the log is not shortened");
             revision = overwrite_keys(others[0].url(), rng).await;
-            // Old versions of Cairn delete only eight segments a second. Write ever more slowly, so that they keep up.
-            tokio::time::sleep(10 * POLL_INTERVAL + began.elapsed() / 4).await;
         }
 
         for _ in 0..rng.random_range(1..=MAX_CUTS_IN_A_ROW) {

@@ -1,5 +1,5 @@
-//! This build opens the data of each release, and has its flags and metrics. No release is compiled for that: each one
-//! has written a folder in `e2e/released`, by `make record`.
+//! This build opens the data of each release, and has the flags and metrics of the last one. No release is compiled for
+//! that: each one has written a folder in `e2e/released`, by `make record`.
 
 use std::{
     collections::BTreeSet,
@@ -35,7 +35,7 @@ fn folder_of(release: &str) -> PathBuf {
 
 fn read_recorded(release: &str, file: &str) -> String {
     let text = fs::read_to_string(folder_of(release).join(file));
-    text.unwrap_or_else(|error| panic!("{file}: {error}. Run `make record COMMIT={release}`"))
+    text.unwrap_or_else(|error| panic!("{release}/{file}: {error}. Run `make record`"))
 }
 
 fn try_etcdctl(server: &Server, arguments: &str, input: &str) -> Outcome {
@@ -126,43 +126,48 @@ fn offered_metrics(expected: &[&str]) -> BTreeSet<String> {
 }
 
 #[test]
-fn flags_and_metrics_of_each_release_are_offered() {
-    let releases = previous::all_releases();
-    let read_metrics =
-        |release: &previous::Release| read_recorded(release.name(), "server-metrics.txt");
-    let old_metrics: Vec<String> = releases.iter().map(read_metrics).collect();
-    let expected: BTreeSet<&str> = old_metrics.iter().flat_map(|text| text.lines()).collect();
-    let metrics = offered_metrics(&Vec::from_iter(expected));
-    let flags = offered_flags();
+fn flags_and_metrics_of_last_release_are_offered() {
+    let [old_flags, old_metrics] = ["flags.txt", "server-metrics.txt"]
+        .map(|file| read_recorded(previous::newest().name(), file));
+    let metrics = offered_metrics(&Vec::from_iter(old_metrics.lines()));
 
-    for (release, old_metrics) in releases.iter().zip(old_metrics) {
-        let old_flags = read_recorded(release.name(), "flags.txt");
-        for (recorded, offered) in [(old_flags, &flags), (old_metrics, &metrics)] {
-            assert!(recorded.lines().count() > 50, "{release:?}: {recorded}");
-            let gone: Vec<&str> = recorded
-                .lines()
-                .filter(|line| !offered.contains(*line))
-                .collect();
-            assert!(gone.is_empty(), "{release:?}: {gone:#?}");
-        }
+    for (recorded, offered) in [(old_flags, offered_flags()), (old_metrics, metrics)] {
+        assert!(recorded.lines().count() > 50, "{recorded}");
+        let gone: Vec<&str> = recorded
+            .lines()
+            .filter(|line| !offered.contains(*line))
+            .collect();
+        assert!(gone.is_empty(), "{gone:#?}");
     }
+}
+
+/// The names of the folders in `e2e/released`.
+fn recorded_releases() -> BTreeSet<String> {
+    let entries = fs::read_dir(root().join("e2e/released")).unwrap();
+    let folders = entries
+        .map(Result::unwrap)
+        .filter(|entry| entry.path().is_dir());
+    let names = folders.map(|folder| folder.file_name().into_string().unwrap());
+    names.collect()
 }
 
 #[test]
 fn data_of_each_release_opens_whole() {
-    for release in previous::all_releases() {
-        let members = read_recorded(release.name(), "members.json");
+    let releases = recorded_releases();
+    assert!(releases.contains(previous::newest().name()), "{releases:?}");
+    for release in &releases {
+        let members = read_recorded(release, "members.json");
         let members: Vec<Value> = serde_json::from_str(&members).unwrap();
         assert!(!members.is_empty(), "{release:?}");
         let folder = tempfile::tempdir().unwrap();
-        let data = File::open(folder_of(release.name()).join("data.tar.gz")).unwrap();
+        let data = File::open(folder_of(release).join("data.tar.gz")).unwrap();
         tar::Archive::new(GzDecoder::new(data))
             .unpack(&folder)
             .unwrap();
 
         for recorded in members {
             let name = recorded["name"].as_str().unwrap();
-            println!("{name} of {}", release.name());
+            println!("{name} of {release}");
             let flags = serde_json::from_value(recorded["flags"].clone()).unwrap();
             let member = Member::new(Kind::Cairn, name).with_flags(flags);
             let mut server = member.launch(folder.path(), &[&member], "new");
@@ -218,8 +223,8 @@ fn finish(server: &mut Server, name: &str, flags: &[&str]) -> Value {
     entry
 }
 
-/// Makes a member in each way that the server has flags for: by a bootstrap, a migration and a promotion.
-fn record_members(folder: &Path, offered: &BTreeSet<String>) -> Vec<Value> {
+/// Makes a member in each way: by a bootstrap, a migration and a promotion.
+fn record_members(folder: &Path) -> Vec<Value> {
     let mut flags = short_log_flags(Kind::Cairn);
     flags.push(CHEAP_LOGINS.to_owned());
     let member = Member::new(Kind::Cairn, "plain").with_flags(flags.clone());
@@ -227,38 +232,34 @@ fn record_members(folder: &Path, offered: &BTreeSet<String>) -> Vec<Value> {
     fill(&server);
     let mut members = vec![finish(&mut server, "plain", &[])];
 
-    if offered.contains("cairn --cairn-follow") {
-        let etcd = Member::new(Kind::Etcd, "old").with_flags(vec![CHEAP_LOGINS.to_owned()]);
-        let old = Server::start_cluster(folder, &[etcd]);
-        fill(&old[0]);
-        let follower = successors(&old).remove(0).with_flags(flags.clone());
-        let mut migration = Migration::start(folder, &old, vec![follower]);
-        migration.wait_until_following();
-        migration.cut_over(&old);
-        // With a leftover flag, only the record of the migration makes the member serve.
-        members.push(finish(
-            &mut migration.new[0],
-            "new0",
-            &["--cairn-follow=http://127.0.0.1:1"],
-        ));
-    }
+    let etcd = Member::new(Kind::Etcd, "old").with_flags(vec![CHEAP_LOGINS.to_owned()]);
+    let old = Server::start_cluster(folder, &[etcd]);
+    fill(&old[0]);
+    let follower = successors(&old).remove(0).with_flags(flags.clone());
+    let mut migration = Migration::start(folder, &old, vec![follower]);
+    migration.wait_until_following();
+    migration.cut_over(&old);
+    // With a leftover flag, only the record of the migration makes the member serve.
+    members.push(finish(
+        &mut migration.new[0],
+        "new0",
+        &["--cairn-follow=http://127.0.0.1:1"],
+    ));
 
-    if offered.contains("cairn --cairn-standby") {
-        let [mut east, mut west] = ["east", "west"].map(|name| Site::new(folder, name, 1));
-        east.start_primary(&[&flags[..], &[west.remote_flag()]].concat());
-        fill(&east.servers[0]);
-        west.launch_standby(&[&flags[..], &[east.remote_flag()]].concat());
-        west.wait_until_following(&east, "journal");
-        west.run_ok("standby switchover");
-        west.wait_until_primary();
-        // Likewise, the record of its role outweighs these.
-        let flags = [
-            "--cairn-site=west",
-            "--cairn-standby",
-            "--cairn-remote=http://127.0.0.1:1",
-        ];
-        members.push(finish(&mut west.servers[0], "west0", &flags));
-    }
+    let [mut east, mut west] = ["east", "west"].map(|name| Site::new(folder, name, 1));
+    east.start_primary(&[&flags[..], &[west.remote_flag()]].concat());
+    fill(&east.servers[0]);
+    west.launch_standby(&[&flags[..], &[east.remote_flag()]].concat());
+    west.wait_until_following(&east, "journal");
+    west.run_ok("standby switchover");
+    west.wait_until_primary();
+    // Likewise, the record of its role outweighs these.
+    let flags = [
+        "--cairn-site=west",
+        "--cairn-standby",
+        "--cairn-remote=http://127.0.0.1:1",
+    ];
+    members.push(finish(&mut west.servers[0], "west0", &flags));
     members
 }
 
@@ -287,7 +288,7 @@ fn record() {
     let output = PathBuf::from(env::var_os("CAIRN_RECORD").unwrap());
     let folder = tempfile::tempdir().unwrap();
     let flags = offered_flags();
-    let members = record_members(folder.path(), &flags);
+    let members = record_members(folder.path());
 
     fs::create_dir_all(&output).unwrap();
     let data = File::create(output.join("data.tar.gz")).unwrap();
