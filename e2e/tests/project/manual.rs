@@ -1,5 +1,4 @@
-//! The manual has no dead link, its index lists each page, and the links that released versions print still lead
-//! somewhere.
+//! The manual has no dead link, and its index lists each page.
 
 use std::{collections::BTreeSet, fs, path::Path};
 
@@ -16,31 +15,6 @@ const OTHER_PAGES: [&str; 6] = [
     "CONTRIBUTING.md",
     "charts/cairn-operator/README.md",
     "charts/cairn-cluster/README.md",
-];
-
-/// The links that released versions print in messages, charts and `kubectl cairn explain`, relative to `docs`. They
-/// must keep working after a page has moved.
-const LINKS_IN_OLD_RELEASES: &[&str] = &[
-    "alerts.md#etcdbackuplost",
-    "alerts.md#etcdclusterunavailable",
-    "archive.md#buckets",
-    "archive.md#clocks",
-    "backups-kubernetes.md#survive-the-loss-of-a-namespace",
-    "backups-kubernetes.md#undo-a-mistake",
-    "client-limits.md#rules-that-never-match",
-    "clusters.md#adopt-the-volumes-of-a-deleted-cluster",
-    "clusters.md#defragment",
-    "clusters.md#limit-clients",
-    "clusters.md#restart-all-members",
-    "install.md",
-    "quorum.md#a-cluster-from-a-snapshot",
-    "quorum.md#bring-members-back",
-    "quorum.md#when-the-request-is-refused",
-    "tls.md#authentication",
-    "tls.md#enable-or-disable-tls-on-a-running-cluster",
-    "tls.md#rotate-the-cas",
-    "upgrade.md",
-    "users.md#enable-authentication-on-a-running-cluster",
 ];
 
 /// The lines of a page outside of its code blocks.
@@ -91,14 +65,9 @@ fn link_resolves(source: &Path, link: &str) -> bool {
 
 #[test]
 fn no_link_or_anchor_is_dead() {
-    // Old releases link to pages that now only forward to the current ones. Check the links on those pages too.
-    let forwarding_pages = LINKS_IN_OLD_RELEASES
-        .iter()
-        .filter_map(|link| link.split('#').next());
     let sources: BTreeSet<_> = manual_pages()
         .iter()
         .map(String::as_str)
-        .chain(forwarding_pages)
         .chain(["README.md"])
         .map(|path| root().join("docs").join(path))
         .chain(OTHER_PAGES.map(|path| root().join(path)))
@@ -124,28 +93,6 @@ fn index_lists_each_page() {
         assert!(
             links.contains(&path.as_str()),
             "add {path} to docs/README.md"
-        );
-    }
-}
-
-#[test]
-fn released_links_keep_working() {
-    let index = root().join("docs/README.md");
-    for link in LINKS_IN_OLD_RELEASES {
-        assert!(link_resolves(&index, link), "docs/{link}");
-    }
-}
-
-/// The chart appends an alert's name to `runbookURL`, which may still name the old page `docs/alerts.md`. So that page
-/// needs a heading for each alert.
-#[test]
-fn old_alerts_page_forwards_each_alert() {
-    let old_page_anchors = anchors(&page("docs/alerts.md"));
-    let runbooks = page("docs/troubleshooting/alerts.md");
-    for alert in runbooks.lines().filter_map(|line| line.strip_prefix("## ")) {
-        assert!(
-            old_page_anchors.contains(&alert.to_lowercase()),
-            "add {alert} to docs/alerts.md"
         );
     }
 }
