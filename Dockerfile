@@ -1,6 +1,6 @@
 # The images of the server and of the operator. `make deploy` builds and installs both.
-#   docker build --target cairn -t cairn.test/cairn:0.2.13 .
-#   docker build --target cairn-operator -t cairn.test/cairn-operator:0.2.13 .
+#   docker build --target cairn -t cairn.test/cairn:0.3.0 .
+#   docker build --target cairn-operator -t cairn.test/cairn-operator:0.3.0 .
 FROM docker.io/library/rust:1.95-bookworm AS build
 RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends g++ libclang-dev make rsync && rm -rf /var/lib/apt/lists/*
 COPY . /src

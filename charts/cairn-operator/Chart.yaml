@@ -2,9 +2,9 @@ apiVersion: v2
 name: cairn-operator
 description: Runs etcd clusters on Kubernetes with Cairn, an etcd 3.7-compatible server.
 type: application
-version: 0.2.13
+version: 0.3.0
 # Version of cairn-operator, and of cairn where an EtcdCluster names none.
-appVersion: "0.2.13"
+appVersion: "0.3.0"
 # What the operator's client library supports.
 kubeVersion: ">=1.33.0-0"
 keywords: [etcd, operator, database, raft]

@@ -8,7 +8,7 @@ annotations:
   example.com/note: hello
 spec:
   replicas: 5
-  version: 0.2.13
+  version: 0.3.0
   image:
     repository: registry.example:5000/cairn
     digest: sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef

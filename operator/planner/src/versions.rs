@@ -19,11 +19,11 @@ pub struct Release {
 /// The releases whose servers this operator runs, oldest first.
 pub const RELEASES: &[Release] = &[
     Release {
-        cairn: (0, 1),
+        cairn: (0, 2),
         etcd: (3, 7),
     },
     Release {
-        cairn: (0, 2),
+        cairn: (0, 3),
         etcd: (3, 7),
     },
 ];
