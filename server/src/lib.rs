@@ -9,10 +9,9 @@
 use std::process::ExitCode;
 
 use cli::{
-    admin, check, export, grpc_proxy, inspect, keys, mcp_server, migrate, snapshot, standby,
-    tcp_gateway, usage,
+    Command, Error, admin, check, export, grpc_proxy, inspect, keys, mcp_server, migrate, snapshot,
+    standby, tcp_gateway, usage,
 };
-use config::Command;
 use process::{
     allocator::{self, Allocator},
     command::{FAILED, USAGE},
@@ -36,13 +35,14 @@ pub fn main() -> ExitCode {
     // Each of glibc's arenas keeps the pages that it once needed, so limit them before any thread starts.
     allocator::limit_arenas();
 
-    match node::parse_command_line() {
+    let (args, env) = node::command_line();
+    match cli::parse(args, env, |path| std::fs::read(path)) {
         Ok(Command::Version) => {
             print!("{}", version());
             ExitCode::SUCCESS
         }
         Ok(Command::Help) => {
-            print!("{}", config::help());
+            print!("{}", cli::help());
             ExitCode::SUCCESS
         }
         Ok(Command::Run(config)) => node::start(*config),
@@ -63,18 +63,20 @@ pub fn main() -> ExitCode {
             print!("{text}");
             ExitCode::SUCCESS
         }
-        Err(config::Error::Command(message)) => {
+        Err(Error::Command(message)) => {
             eprintln!("{message}");
             ExitCode::from(FAILED)
         }
-        Err(config::Error::Usage(problem)) => {
+        Err(Error::Server(config::Error::Usage(problem))) => {
             eprintln!("{problem}\nSee 'cairn --help' for all flags.");
             ExitCode::from(USAGE)
         }
-        Err(config::Error::Logged(problem, log)) => {
+        Err(Error::Server(config::Error::Logged(problem, log))) => {
             node::report_invalid_flags(&problem, Some(&log))
         }
-        Err(config::Error::Invalid(problem)) => node::report_invalid_flags(&problem, None),
+        Err(Error::Server(config::Error::Invalid(problem))) => {
+            node::report_invalid_flags(&problem, None)
+        }
     }
 }
 

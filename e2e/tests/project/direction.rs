@@ -29,6 +29,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("x509", Core, ""),
     ("checker", Core, "proto"),
     ("config", Core, "address units"),
+    ("syntax", Core, "config"),
     ("consensus", Core, "proto"),
     ("mvcc", Core, "failpoint proto"),
     ("succession", Core, "proto"),
@@ -73,15 +74,15 @@ const CRATES: &[(&str, Layer, &str)] = &[
         snapshot state succession wal x509"),
     ("standby", Io, "archive client config contract datadir engine failpoint metrics mvcc peer process \
         proto snapshot state succession wal"),
-    ("fuzz", Io, "api archive bolt config consensus contract http2 inspect limiter mcp mvcc oidc peer proto \
+    ("fuzz", Io, "api archive bolt cli config consensus contract http2 inspect limiter mcp mvcc oidc peer proto \
         rest state succession tls wal"),
     ("listen", Io, "api budget config contract http2 process spans tls"),
     ("operator", Io, "contract crds cutover limiter mtls planner plugin proto spans succession tls"),
     ("archiver", Io, "archive bolt client config contract datadir engine inspect listen logging metrics mvcc \
-        process proto snapshot state succession"),
+        process proto snapshot state succession syntax"),
     ("cli", Io, "address api archiver budget client config console contract cutover datadir discovery engine \
         failpoint follower inspect listen logging mcp metrics mvcc oidc process proto proxy snapshot state \
-        succession tls wal"),
+        succession syntax tls wal"),
     ("node", Io, "api archive audit budget client config consensus contract cutover datadir discovery engine \
         failpoint follower http2 jwt limiter listen logging metrics mvcc oidc peer process proto reload \
         snapshot spans standby state succession tls wal watch"),
@@ -183,6 +184,20 @@ fn core_has_no_runtime_or_engine() {
                 "{name} is built with {dependency}"
             );
         }
+    }
+}
+
+/// Otherwise a new flag of a sub-command would rebuild the member. Each grammar needs one of these parsers.
+#[test]
+fn member_is_built_without_the_grammar_of_commands() {
+    let tree = cargo(&["tree", "--package=node", "--edges=normal", "--prefix=none"]);
+    let has = |name| {
+        tree.lines()
+            .any(|line| line.split(' ').next() == Some(name))
+    };
+    assert!(has("config"));
+    for parser in ["syntax", "clap"] {
+        assert!(!has(parser), "see `cargo tree -p node -i {parser}`");
     }
 }
 

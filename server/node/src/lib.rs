@@ -71,4 +71,4 @@ mod truncate;
 mod watches;
 mod write_cost;
 
-pub use self::run::{parse_command_line, report_invalid_flags, start};
+pub use self::run::{command_line, report_invalid_flags, start};

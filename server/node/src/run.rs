@@ -30,17 +30,23 @@ const TASK_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 const RESTART_DELAY: Duration = Duration::from_millis(20);
 const RESTART_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Parses the arguments, the environment and the config file of this process.
-///
-/// # Errors
-/// The problem, and how to fix it.
-pub fn parse_command_line() -> Result<config::Command, config::Error> {
+/// The arguments of this process, without the program's name, and its environment.
+pub fn command_line() -> (
+    impl Iterator<Item = String>,
+    impl Iterator<Item = (String, String)>,
+) {
     // Skip variables that are not UTF-8: they cannot be settings of Cairn.
     let env = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     let args = std::env::args_os()
         .skip(1)
         .map(|arg| arg.to_string_lossy().into_owned());
+    (args, env)
+}
+
+/// Parses the settings of this member again, with the present text of its config file.
+pub(crate) fn parse_command_line() -> Result<config::Command, config::Error> {
+    let (args, env) = command_line();
     config::parse(args, env, |path| std::fs::read(path))
 }
 

@@ -7,7 +7,7 @@
 //! Terms: a *history* is the backups of one cluster's log. It consists of *bases* (full snapshots) and log objects. The
 //! *journal* is the stream of raft entries from a member. A *moment* is a log index with the time when it was current.
 //!
-//! Start reading in `run`.
+//! Start reading in `run`. `grammar.rs` has the flags.
 //!
 //! Writing: `run.rs` is the archiver. In it `follow.rs` archives the journal with the times that `clocks.rs` chooses,
 //! and `maintenance.rs` takes, verifies and deletes bases. `survey.rs` and `scrub.rs` check what the archive still has,
@@ -22,6 +22,7 @@ mod base;
 mod check;
 mod clocks;
 mod follow;
+pub mod grammar;
 mod history;
 mod import;
 mod list;
@@ -55,7 +56,6 @@ use std::{
 use anyhow::{Context, anyhow};
 use archive::{Archive, Key, Keys, Location, Variables};
 use client::Members;
-use config::{Backup, BackupTask};
 use contract::backup::{FAILURE_CODES_VARIABLE, TaskFailure};
 use jiff::Timestamp;
 use process::{
@@ -65,8 +65,11 @@ use process::{
 };
 use serde::Serialize;
 
-use self::scratch::ScratchDir;
-pub use self::source::open_source;
+pub use self::source::{SourceFlags, open_source};
+use self::{
+    grammar::{Backup, BackupTask},
+    scratch::ScratchDir,
+};
 
 /// How long threads get at exit to remove their temporary files. A thread may hang in a cancelled call.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);

@@ -6,7 +6,6 @@ use std::time::Duration;
 use anyhow::Context;
 use archive::{Archive, Base, Retention};
 use client::{FollowError, Members};
-use config::BackupRun;
 use contract::backup::Reason;
 use tokio::{
     sync::watch,
@@ -17,6 +16,7 @@ use tracing::{info, warn};
 use super::{
     backoff, base,
     follow::ArchivePosition,
+    grammar::BackupRun,
     now,
     scratch::ScratchDir,
     scrub,

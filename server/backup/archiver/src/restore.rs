@@ -7,13 +7,13 @@ use std::{
 
 use anyhow::{Context, ensure};
 use archive::{Archive, Listing, plan};
-use config::{BackupRestore, RestoreOutput};
 use contract::{IDENTITY_FILE, Identity, backup::Restored};
 use datadir::{folder_of, read_identity, sync_folder, write_synced};
 use snapshot::{InitialCluster, InitialMember, Revisions, Rows, Target};
 use tokio::task::spawn_blocking;
 
 use super::{
+    grammar::{BackupRestore, RestoreOutput},
     moment::{self, RestoreSource},
     progress::with_progress,
     replay::replay_from_any_base,

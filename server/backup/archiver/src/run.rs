@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use archive::Archive;
 use client::Members;
-use config::BackupRun;
 use futures::future::OptionFuture;
 use listen::{Options, TlsMode};
 use process::command::wait_for_signal;
@@ -13,8 +12,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::{
-    follow::JournalArchiver, maintenance::Maintenance, owner::Ownership, scratch::ScratchDir, site,
-    status::Status,
+    follow::JournalArchiver, grammar::BackupRun, maintenance::Maintenance, owner::Ownership,
+    scratch::ScratchDir, site, status::Status,
 };
 
 /// How long the upload of the last log objects may take at shutdown.

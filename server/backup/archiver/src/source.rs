@@ -1,14 +1,17 @@
 //! An archive or a snapshot file as a source for `cairn ls`, `du`, `history`, `diff`, `undo` and the console. Both are
 //! imported into an engine in a temporary folder.
 
-use std::{path::Path, sync::Arc};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use anyhow::{Context, Result, bail, ensure};
 use archive::{
     Archive, Cause, Coverage, Listing,
     plan::{self, Plan, Stop, Stretch, format_time},
 };
-use config::SourceFlags;
+use clap::Args;
 use inspect::{
     Change, ChangeKind, LocalStore, Period, Point, Query, Source, State, Visit, read_events,
 };
@@ -31,6 +34,47 @@ use super::{
 
 /// The year 2017. A restore raises the revision by less.
 const SMALLEST_UNIX_TIME: i64 = 1_500_000_000;
+
+/// The flags that name a snapshot file or an archive.
+#[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
+pub struct SourceFlags {
+    /// Read this snapshot file of Cairn or etcd
+    #[arg(long, value_name = "FILE", conflicts_with = "archive")]
+    pub snapshot: Option<PathBuf>,
+    /// Read this archive of 'cairn backup': a directory, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX
+    #[arg(long, value_name = "LOCATION")]
+    pub archive: Option<String>,
+    /// The file with the key that the archive is encrypted with
+    #[arg(long, value_name = "FILE")]
+    pub encryption_key_file: Option<PathBuf>,
+    /// A file with an earlier key of the archive; repeat the flag for each key
+    #[arg(long, value_name = "FILE")]
+    pub former_encryption_key_file: Vec<PathBuf>,
+    /// Read only this history of the archive, as 'cairn backup list' shows it
+    #[arg(long, value_name = "ID")]
+    pub history: Option<String>,
+    /// The directory for temporary files and the plans of undo; a snapshot or an archive needs free space for the database
+    #[arg(long, value_name = "DIRECTORY")]
+    pub scratch_dir: Option<PathBuf>,
+}
+
+impl SourceFlags {
+    /// Refuses flags that contradict each other.
+    pub fn check(&self) -> Result<(), String> {
+        let has_archive_flags = self.encryption_key_file.is_some()
+            || !self.former_encryption_key_file.is_empty()
+            || self.history.is_some();
+        match self.archive.as_deref() {
+            Some("") => Err(
+                "--archive is empty: give a folder, or a URL such as s3://BUCKET/PREFIX".to_owned(),
+            ),
+            None if has_archive_flags => {
+                Err("--history and the encryption keys need --archive".to_owned())
+            }
+            _ => Ok(()),
+        }
+    }
+}
 
 /// Opens the snapshot file or the archive that the flags name; `None` if they name neither.
 ///

@@ -84,7 +84,7 @@ impl Follow {
 }
 
 /// Splits a list of endpoints at its commas.
-pub(crate) fn split_endpoints(text: &str) -> Vec<String> {
+pub fn split_endpoints(text: &str) -> Vec<String> {
     let endpoints = text.split(',').map(str::trim);
     let endpoints = endpoints.filter(|endpoint| !endpoint.is_empty());
     endpoints.map(str::to_owned).collect()

@@ -61,9 +61,10 @@ pub struct SharedTlsSettings {
     pub self_signed_years: u32,
 }
 
-/// Versions of TLS, by etcd's names.
-pub(crate) const TLS12: &str = "TLS1.2";
-pub(crate) const TLS13: &str = "TLS1.3";
+/// TLS 1.2, as flags name it.
+pub const TLS12: &str = "TLS1.2";
+/// TLS 1.3, as flags name it.
+pub const TLS13: &str = "TLS1.3";
 
 /// How flag names and messages refer to client connections or to peer connections.
 #[derive(Clone, Copy)]

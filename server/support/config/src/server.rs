@@ -10,8 +10,7 @@ use std::{
 
 use crate::{
     Audit, AuthToken, AutoCompaction, Command, Discovery, Effect, Environment, Error, FlagValues,
-    Follow, Guard, Log, ReadFile, Security, SharedTlsSettings, Site, Tracing, Url, config_file,
-    experimental,
+    Follow, Guard, Log, Security, SharedTlsSettings, Site, Tracing, Url, config_file, experimental,
     flags::{all_flags, default_of},
     gates, security, sources, values,
 };
@@ -200,13 +199,17 @@ pub struct Config {
     pub warnings: Vec<String>,
 }
 
-/// Parses a command line without a sub-command.
-pub(crate) fn parse(
-    args: Vec<String>,
-    env: &Environment,
-    read_file: impl ReadFile,
+/// Parses a command line without a sub-command, the environment and the config file, which `read_file` reads.
+///
+/// # Errors
+/// The problem, and how to fix it.
+pub fn parse(
+    args: impl Iterator<Item = String>,
+    env: impl Iterator<Item = (String, String)>,
+    read_file: impl FnOnce(&str) -> std::io::Result<Vec<u8>>,
 ) -> Result<Command, Error> {
-    let mut command_line = sources::parse_command_line(args.into_iter())?;
+    let env: &Environment = &env.collect();
+    let mut command_line = sources::parse_command_line(args)?;
     if command_line.help {
         return Ok(Command::Help);
     }
@@ -722,7 +725,7 @@ fn read_peer_timeout(flags: &FlagValues<'_>, flag: &str, warnings: &mut Vec<Stri
 }
 
 /// Parses the initial members from `name=URL` pairs. A name may occur several times.
-pub(crate) fn parse_members(text: &str) -> Result<Members, Error> {
+pub fn parse_members(text: &str) -> Result<Members, Error> {
     let mut cluster = Members::new();
     for pair in text
         .split(',')

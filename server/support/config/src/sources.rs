@@ -98,7 +98,7 @@ pub(crate) fn parse_command_line(
 }
 
 /// Splits `name=value` at the first equals sign, if it has one.
-pub(crate) fn split_flag(arg: &str) -> (&str, Option<String>) {
+pub fn split_flag(arg: &str) -> (&str, Option<String>) {
     match arg.split_once('=') {
         Some((name, value)) => (name, Some(value.to_owned())),
         None => (arg, None),
@@ -114,8 +114,8 @@ fn unknown_flag_error(name: &str) -> Error {
     Error::Usage(format!("flag provided but not defined: -{name}{hint}"))
 }
 
-/// The index of the first positional argument, by the rules of [`parse_command_line`].
-pub(crate) fn first_positional(args: &[String]) -> Option<usize> {
+/// The index of the first positional argument, by the rules of the server's parser.
+pub fn first_positional(args: &[String]) -> Option<usize> {
     let mut index = 0;
     loop {
         let arg = args.get(index)?;

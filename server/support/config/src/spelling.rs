@@ -7,7 +7,7 @@ const MAX_EDITS: usize = 2;
 const LETTERS_PER_EDIT: usize = 3;
 
 /// The name that `word` is most likely a typo or an abbreviation of.
-pub(crate) fn closest<'a>(word: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+pub fn closest<'a>(word: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let word = word.to_lowercase();
     let max_edits = MAX_EDITS.min(word.len() / LETTERS_PER_EDIT);
     names
@@ -23,7 +23,7 @@ pub(crate) fn closest<'a>(word: &str, names: impl IntoIterator<Item = &'a str>) 
 }
 
 /// Returns ". Did you mean '…'?", to append to an error message; empty if there are no `suggestions`.
-pub(crate) fn suggest(suggestions: impl IntoIterator<Item = String>) -> String {
+pub fn suggest(suggestions: impl IntoIterator<Item = String>) -> String {
     let suggestions: Vec<String> = suggestions.into_iter().collect();
     if suggestions.is_empty() {
         return String::new();

@@ -14,11 +14,11 @@ fn parse_all_sources(args: &[&str], env: &[(&str, &str)], file: &str) -> Result<
 }
 
 /// Parses a command line without environment variables.
-pub(crate) fn parse_args(args: &[&str]) -> Result<Command, Error> {
+fn parse_args(args: &[&str]) -> Result<Command, Error> {
     parse_with_env(args, &[])
 }
 
-pub(crate) fn parse_with_env(args: &[&str], env: &[(&str, &str)]) -> Result<Command, Error> {
+fn parse_with_env(args: &[&str], env: &[(&str, &str)]) -> Result<Command, Error> {
     let no_file = "";
     parse_all_sources(args, env, no_file)
 }
@@ -70,39 +70,6 @@ fn defaults_match_etcd() {
     let urls: Vec<&String> = config.initial_cluster["default"].iter().collect();
     assert_eq!(urls, ["http://localhost:2380"]);
     assert!(config.warnings.is_empty(), "{:?}", config.warnings);
-}
-
-#[test]
-fn check_requires_data_dir_and_valid_format() {
-    for args in [
-        &["check", "--data-dir=d", "-w", "json"][..],
-        &["check", "-w=json", "--data-dir", "d"],
-        &["check", "--data-dir", "d", "--write-out=json"],
-        &["--data-dir", "d", "check", "-w=json"],
-    ] {
-        match parse_args(args) {
-            Ok(Command::Check { config, json: true }) => {
-                assert_eq!(config.data_dir.to_str(), Some("d"));
-            }
-            other => panic!("{args:?}: {other:?}"),
-        }
-    }
-    let simple = parse_args(&["check", "--data-dir=d"]);
-    assert!(matches!(simple, Ok(Command::Check { json: false, .. })));
-
-    // A missing data directory, a missing or unknown format, and an unknown flag are usage errors.
-    for args in [
-        &["check"][..],
-        &["check", "--data-dir=d", "-w"],
-        &["check", "--data-dir=d", "-w", "table"],
-        &["check", "--data-dir=d", "--nonsense"],
-    ] {
-        let refused = parse_args(args);
-        assert!(
-            matches!(refused, Err(Error::Usage(_))),
-            "{args:?}: {refused:?}"
-        );
-    }
 }
 
 #[test]
@@ -746,42 +713,6 @@ fn guard_requires_all_its_flags() {
     assert!(error.to_string().contains("belong together"), "{error}");
 }
 
-#[test]
-fn export_takes_source_and_destination() {
-    match parse_args(&["export", "--data-dir=/from", "/to"]) {
-        Ok(Command::Export { config, output }) => {
-            assert_eq!(config.data_dir.to_str(), Some("/from"));
-            assert_eq!(output.to_str(), Some("/to"));
-        }
-        other => panic!("{other:?}"),
-    }
-
-    // `--data-dir` may stand anywhere, and its value is not mistaken for the command, even if it is `export`.
-    for args in [
-        &["export", "/to", "--data-dir=/from"][..],
-        &["--data-dir", "/from", "export", "/to"],
-        &["export", "--data-dir", "/from", "/to"],
-        &["--data-dir=export", "--data-dir=/from", "export", "/to"],
-    ] {
-        let parsed = parse_args(args);
-        let Ok(Command::Export { config, output }) = parsed else {
-            panic!("{args:?}: {parsed:?}")
-        };
-        assert_eq!(config.data_dir.to_str(), Some("/from"), "{args:?}");
-        assert_eq!(output.to_str(), Some("/to"), "{args:?}");
-    }
-
-    // Without a destination, the error shows the usage.
-    for args in [&["export"][..], &["export", "--data-dir=/from"]] {
-        let error = parse_args(args).unwrap_err();
-        assert!(
-            error.to_string().contains("cairn export --data-dir"),
-            "{error}"
-        );
-    }
-    assert!(parse_args(&["export", "--nonsense", "/to"]).is_err());
-}
-
 const DISCOVERY_TOKEN: &str = "--discovery-token=t";
 const DISCOVERY_ENDPOINTS: &str = "--discovery-endpoints=b:1,a:1,b:1";
 
@@ -1063,42 +994,4 @@ fn deprecated_flags_get_etcds_warnings() {
             "--max-snapshots has no effect in Cairn; you can remove it"
         ]
     );
-}
-
-#[test]
-fn public_mcp_listener_needs_tls_and_identity() {
-    let parse = |line: &str| {
-        let args: Vec<&str> = ["mcp"].into_iter().chain(line.split(' ')).collect();
-        parse_args(&args).map_err(|error| error.to_string())
-    };
-    // Loopback addresses need neither TLS nor an identity.
-    for host in ["127.0.0.2", "localhost", "[::1]", "[::ffff:127.0.0.1]"] {
-        parse(&format!("--listen-addr={host}:1")).unwrap();
-    }
-
-    // Other addresses need TLS and a client identity. `--user` is only the server's own login at the cluster.
-    let tls = "--cert-file=c --key-file=k";
-    for host in ["", "0.0.0.0", "[::]", "192.0.2.1"] {
-        let listen = format!("--listen-addr={host}:1 --allowed-hosts=h");
-        for extra in ["--user=a:b", "--require-user", tls] {
-            let error = parse(&format!("{listen} {extra}")).unwrap_err();
-            assert!(error.contains("need TLS and an identity"), "{error}");
-        }
-        // An identity without TLS is not enough either.
-        parse(&format!("{listen} --trusted-ca-file=t")).unwrap_err();
-        for identity in ["--require-user", "--trusted-ca-file=t"] {
-            parse(&format!("{listen} {tls} {identity}")).unwrap();
-        }
-    }
-
-    // Allowed hosts take no wildcard or scheme. Allowed origins need a scheme, and take no wildcard.
-    for invalid in [
-        "hosts=*",
-        "hosts=https://h",
-        "origins=*",
-        "origins=https://*.a",
-        "origins=a",
-    ] {
-        parse(&format!("--listen-addr=localhost:1 --allowed-{invalid}")).unwrap_err();
-    }
 }

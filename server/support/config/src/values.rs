@@ -38,7 +38,7 @@ const OUT_OF_RANGE: &str = "value out of range";
 ///
 /// # Errors
 /// Go's error text.
-pub(crate) fn parse_integer<N: TryFrom<i128>>(text: &str) -> Result<N, &'static str> {
+pub fn parse_integer<N: TryFrom<i128>>(text: &str) -> Result<N, &'static str> {
     let is_signed = N::try_from(-1).is_ok();
     let (sign, digits) = match text.as_bytes().first() {
         Some(b'-') if is_signed => ("-", &text[1..]),
@@ -80,7 +80,7 @@ fn number_error<N: TryFrom<i128>>(text: &str) -> Option<String> {
 }
 
 /// The value of a flag, with a size such as `512MiB` turned into a number if the flag counts bytes.
-pub(crate) fn without_unit(flag: &str, value: &str) -> String {
+pub fn without_unit(flag: &str, value: &str) -> String {
     // Digits alone are read by Go's rules, so 010 is 8.
     let has_unit = flag.ends_with("-bytes") && value.contains(char::is_alphabetic);
     units::parse_size(value)
@@ -127,7 +127,7 @@ pub(crate) fn parse_url(text: &str) -> Result<Url, String> {
 }
 
 /// A path, unless the text is empty. Scripts pass an empty value when a variable is not set.
-pub(crate) fn non_empty_path(text: String) -> Option<PathBuf> {
+pub fn non_empty_path(text: String) -> Option<PathBuf> {
     (!text.is_empty()).then(|| PathBuf::from(text))
 }
 

@@ -13,6 +13,7 @@ macro_rules! rpc {
 
 mod auth;
 mod endpoints;
+pub(crate) mod grammar;
 mod leases;
 mod locks;
 mod members;
@@ -23,10 +24,10 @@ use std::{os::unix::ffi::OsStringExt, process::ExitCode};
 
 use bytes::Bytes;
 use client::Members;
-use config::Admin;
 use process::command::{self, BAD_FEATURE, CommandError};
 use tonic::{Request, Response, Status, transport::Channel};
 
+use self::grammar::Admin;
 use crate::keys::{self, UNANSWERED_WRITE_HINT, output::Printer, requests::bad_arguments};
 
 type Result<T = ()> = std::result::Result<T, CommandError>;

@@ -1,5 +1,7 @@
 //! `cairn grpc-proxy start`: builds the gRPC proxy and its HTTP endpoints from flags and DNS records.
 
+pub(crate) mod grammar;
+
 use std::{process::ExitCode, sync::Arc, time::Duration};
 
 use address::resolve;
@@ -14,7 +16,7 @@ use axum::{
     routing::any,
 };
 use budget::Budget;
-use config::{GrpcProxy, KeyPair, ListenTls, Url};
+use config::{KeyPair, Url};
 use listen::{
     BoundSockets, PingRule, TlsMode,
     certificates::{SELF_MADE, describe_options, self_signed_pair},
@@ -28,6 +30,7 @@ use tls::{Acceptor, Pair, Tls, Version};
 use tokio::{sync::watch, task::JoinSet};
 use tracing::{info, warn};
 
+use self::grammar::{GrpcProxy, ListenTls};
 use crate::{proxy_loop::leads_to, srv::SrvQuery};
 
 /// Runs the proxy until a signal stops it.

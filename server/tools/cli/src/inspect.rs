@@ -9,6 +9,7 @@ macro_rules! note {
 
 mod diff;
 mod du;
+pub(crate) mod grammar;
 mod history;
 mod lost_writes;
 mod ls;
@@ -27,10 +28,10 @@ use std::{
 };
 
 use anyhow::Context as _;
+use archiver::SourceFlags;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use client::{Failover, Login, Members};
-use config::{Inspect, InspectTask, KeyOrPrefix, SourceFlags};
 use inspect::{Cluster, Point, Source, Span, State, text::escape};
 use jiff::Timestamp;
 use process::{
@@ -39,6 +40,8 @@ use process::{
 };
 use serde::Serialize;
 use tokio::time::timeout;
+
+use self::grammar::{Inspect, InspectTask, KeyOrPrefix};
 
 /// The time between two reports of progress. Shorter work reports nothing.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,5 +1,6 @@
 //! `cairn get`, `put`, `del` and `watch`, with the arguments, output and exit codes of etcdctl.
 
+pub(crate) mod grammar;
 pub(crate) mod output;
 pub(crate) mod requests;
 mod watch;
@@ -8,12 +9,13 @@ use std::{ffi::OsString, os::unix::ffi::OsStringExt, process::ExitCode, time::Du
 
 use bytes::Bytes;
 use client::{MAX_MESSAGE_BYTES, Members, describe_status, is_unanswered};
-use config::{Client, Credentials, DelFlags, GetFlags, KeyCommand, KeyTask, PutFlags};
+use config::{Client, Credentials};
 use process::command::{self, BAD_ARGUMENTS, BAD_CONNECTION, CommandError, FAILED};
 use proto::etcdserverpb::{RangeRequest, RangeResponse, kv_client::KvClient};
 use tonic::{Request, Response, Status, transport::Channel};
 
 use self::{
+    grammar::{DelFlags, GetFlags, KeyCommand, KeyTask, PutFlags},
     output::{Format, Printer, quote},
     requests::bad_arguments,
 };

@@ -1,11 +1,13 @@
 //! `cairn mcp`: connects the crate `mcp` to the store, and to stdio or an HTTP listener.
 
+pub(crate) mod grammar;
+
 use std::{net::SocketAddr, process::ExitCode, sync::Arc, thread};
 
 use anyhow::Context;
 use api::CommonName;
 use client::{Failover, Login};
-use config::{Client, Mcp, McpHttp};
+use config::Client;
 use listen::{BoundSockets, TlsMode};
 use mcp::{HttpOptions, OAuth, Required, Server};
 use oidc::Verifier;
@@ -17,6 +19,7 @@ use tls::{Acceptor, Pair, Tls};
 use tokio::sync::watch;
 use tracing::{error, info};
 
+use self::grammar::{Mcp, McpHttp};
 use crate::local_store::LocalStore;
 
 /// Maximum number of requests on one HTTP/2 connection.

@@ -7,6 +7,7 @@ mod abort;
 mod back;
 mod cutover;
 mod followers;
+pub(crate) mod grammar;
 mod report;
 mod stop;
 
@@ -15,13 +16,13 @@ use std::{
     process::ExitCode,
 };
 
-use config::{Client, Migrate};
+use config::Client;
 use process::{
     command::{self, BAD_CONNECTION, CommandError, FAILED},
     format_error,
 };
 
-use self::followers::Followers;
+use self::{followers::Followers, grammar::Migrate};
 use follower::survey::Survey;
 
 /// Runs the command, and returns its exit code.

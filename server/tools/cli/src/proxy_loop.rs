@@ -23,8 +23,6 @@ pub(crate) fn leads_to(endpoint: SocketAddr, listener: SocketAddr) -> bool {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]

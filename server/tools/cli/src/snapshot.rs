@@ -1,14 +1,16 @@
 //! `cairn snapshot`: saves, inspects, verifies and restores snapshot files, with the messages and exit codes of etcdctl
 //! and etcdutl.
 
+pub(crate) mod grammar;
 mod restore;
 mod save;
 pub(crate) mod status;
 
 use std::{path::Path, process::ExitCode};
 
-use config::{Snapshot, SnapshotTask};
 use process::command::{self, BAD_ARGUMENTS, CommandError};
+
+use self::grammar::{Snapshot, SnapshotTask};
 
 /// Runs a `cairn snapshot` command.
 pub fn start(snapshot: Snapshot) -> ExitCode {

@@ -1,11 +1,12 @@
 //! `cairn standby`: shows and changes the roles of two sites. The members do the work, so an interrupted command leaves
 //! no change halfway.
 
+pub(crate) mod grammar;
+
 use std::{collections::BTreeSet, process::ExitCode, time::Duration};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use client::{Member, Members, SiteStatuses, describe_status, is_unanswered};
-use config::{PromotionWay, Standby, StandbyTask};
 use futures::future::join_all;
 use process::{
     command::{self, BAD_CONNECTION, CommandError, FAILED},
@@ -24,6 +25,7 @@ use succession::{
 };
 use tokio::time::{Instant, sleep};
 
+use self::grammar::{PromotionWay, Standby, StandbyTask};
 use crate::{
     migrate::{print, printable},
     table,

@@ -1,5 +1,7 @@
 //! `cairn gateway start`: builds the gateway, a TCP proxy, from flags and DNS records.
 
+pub(crate) mod grammar;
+
 use std::{
     io::{self, Write},
     net::{IpAddr, SocketAddr},
@@ -9,7 +11,7 @@ use std::{
 
 use address::{resolve, split_host_port};
 use anyhow::Context;
-use config::{TcpGateway, Url};
+use config::Url;
 use discovery::Clients;
 use process::{
     command::{FAILED, run_service},
@@ -17,6 +19,7 @@ use process::{
 };
 use proxy::{Endpoint, Options};
 
+use self::grammar::TcpGateway;
 use crate::{proxy_loop::leads_to, srv::SrvQuery};
 
 /// Maximum number of concurrent clients.
@@ -180,8 +183,6 @@ async fn resolve_listen_address(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]

@@ -1,5 +1,7 @@
 //! `cairn usage`: shows for each member what each client and key prefix uses, next to its limits.
 
+pub(crate) mod grammar;
+
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, HashMap},

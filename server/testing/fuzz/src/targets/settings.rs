@@ -15,7 +15,7 @@ pub(super) fn command_line(input: &[u8]) {
         let (name, value) = line.split_once('=')?;
         Some((name.to_owned(), value.to_owned()))
     });
-    let parsed = config::parse(
+    let parsed = cli::parse(
         arguments,
         variables,
         |_| Err(io::ErrorKind::NotFound.into()),

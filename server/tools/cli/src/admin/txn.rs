@@ -3,7 +3,6 @@
 use std::io::{self, BufRead, Read};
 
 use bytes::Bytes;
-use config::{Command, KeyTask};
 use process::command::CommandError;
 use proto::etcdserverpb::{
     Compare, RequestOp, TxnRequest,
@@ -17,7 +16,10 @@ use super::{
     Result, Session,
     output::{field, print, quote},
 };
-use crate::keys::{output::Format, requests};
+use crate::{
+    Command,
+    keys::{grammar::KeyTask, output::Format, requests},
+};
 
 /// etcdctl's exit code for input that it cannot parse.
 const INVALID_INPUT: u8 = 3;
@@ -163,7 +165,7 @@ fn parse_request(line: &[u8]) -> Result<RequestOp> {
         .ok_or_else(refusal)?
         .into_iter()
         .map(|word| word.into_iter().map(char::from).collect());
-    let Ok(Command::Keys(command)) = config::parse(words, std::iter::empty(), |_| {
+    let Ok(Command::Keys(command)) = crate::parse(words, std::iter::empty(), |_| {
         Err(io::ErrorKind::Unsupported.into())
     }) else {
         return Err(refusal());

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use config::{DiffFlags, Inspect};
 use inspect::{
     ChangeKind, Difference, Differences, State,
     text::{count, escape},
@@ -11,8 +10,9 @@ use inspect::{
 use serde::Serialize;
 
 use super::{
-    Name, connect, describe, open_source, parse_point, print, print_json, print_patch, state_at,
-    suggest_prefix, to_span,
+    Name, connect, describe,
+    grammar::{DiffFlags, Inspect},
+    open_source, parse_point, print, print_json, print_patch, state_at, suggest_prefix, to_span,
 };
 
 #[derive(Serialize)]

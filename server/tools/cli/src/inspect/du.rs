@@ -2,7 +2,6 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use config::{DuFlags, Inspect};
 use inspect::{
     Size, Space, Span,
     text::{escape, number, size},
@@ -11,8 +10,9 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::{
-    Name, describe, open_source, parse_point, print, print_json, raw_argument, state_at,
-    with_progress,
+    Name, describe,
+    grammar::{DuFlags, Inspect},
+    open_source, parse_point, print, print_json, raw_argument, state_at, with_progress,
 };
 use crate::table;
 

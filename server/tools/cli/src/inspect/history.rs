@@ -1,6 +1,5 @@
 //! `cairn history`: the changes of a key or a prefix, the oldest first.
 
-use config::{HistoryFlags, Inspect};
 use inspect::{
     Change, ChangeKind, Newest, Point, Query, Source,
     text::{count, escape},
@@ -10,8 +9,10 @@ use jiff::Timestamp;
 use serde::Serialize;
 
 use super::{
-    Name, describe, lost_writes, parse_point, print, print_json, print_patch, source_flags,
-    suggest_prefix, to_span, undo_command,
+    Name, describe,
+    grammar::{HistoryFlags, Inspect},
+    lost_writes, parse_point, print, print_json, print_patch, source_flags, suggest_prefix,
+    to_span, undo_command,
 };
 
 /// The table shows this many changes of one revision, such as the deletion of a prefix. The others are counted.

@@ -4,12 +4,11 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::bail;
 use client::{Failover, Members};
-use config::Inspect;
 use inspect::{Point, Source};
 use proto::cairnpb::{Fork, SiteRole};
 use succession::fork::first_revision;
 
-use super::connect;
+use super::{connect, grammar::Inspect};
 
 /// A member that needs longer for its role is taken for an ordinary one, as is one that shows it only to root.
 const ROLE_TIMEOUT: Duration = Duration::from_secs(2);

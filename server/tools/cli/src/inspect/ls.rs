@@ -1,6 +1,5 @@
 //! `cairn ls`: one level of the key tree.
 
-use config::{Inspect, LsFlags};
 use inspect::{
     Level, Row, Span,
     text::{escape, number, size},
@@ -9,7 +8,9 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::{
-    Name, describe, open_source, parse_point, print, print_json, raw_argument, shell_word, state_at,
+    Name, describe,
+    grammar::{Inspect, LsFlags},
+    open_source, parse_point, print, print_json, raw_argument, shell_word, state_at,
 };
 use crate::table;
 

@@ -3,7 +3,6 @@
 use std::io::{self, IsTerminal};
 
 use client::Members;
-use config::{Inspect, TopFlags};
 use inspect::{
     Rate, Traffic,
     text::{escape, rate, size},
@@ -12,7 +11,11 @@ use process::command::wait_for_signal;
 use proto::etcdserverpb::{MemberListRequest, cluster_client::ClusterClient};
 use serde_json::{Value, json};
 
-use super::{Name, connect, print, print_json, raw_argument};
+use super::{
+    Name, connect,
+    grammar::{Inspect, TopFlags},
+    print, print_json, raw_argument,
+};
 use crate::table;
 
 /// Moves to the top of a terminal, and erases it.

@@ -9,13 +9,18 @@ use std::{
 
 use anyhow::Context;
 use client::Members;
-use config::{Credentials, Inspect, UiFlags};
+use config::Credentials;
 use console::Console;
 use inspect::Source;
 use process::command::wait_for_signal;
 use tokio::{net::TcpListener, process::Command, task::spawn_blocking};
 
-use super::{connect, print, undo::plan_folder};
+use super::{
+    connect,
+    grammar::{Inspect, UiFlags},
+    print,
+    undo::plan_folder,
+};
 
 /// With a fixed port, a link to a page also works in the console of a colleague.
 const DEFAULT_PORT: u16 = 2391;

@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, bail, ensure};
-use config::{Inspect, LeasedKeys, SourceFlags, UndoFlags};
+use archiver::SourceFlags;
 use contract::backup::{FAILURE_CODES_VARIABLE, TaskFailure, UNDO_HAD_CONFLICTS, Undone};
 use inspect::undo::PlanReverted;
 use inspect::{
@@ -23,9 +23,10 @@ use serde::Serialize;
 use tokio::task::spawn_blocking;
 
 use super::{
-    Name, connect, describe, endpoints_flag, interruptible, open_source, parse_point, print,
-    print_json, print_note, shell_word, state_at, suggest_prefix, to_span, with_exit_code,
-    with_progress,
+    Name, connect, describe, endpoints_flag,
+    grammar::{Inspect, LeasedKeys, UndoFlags},
+    interruptible, open_source, parse_point, print, print_json, print_note, shell_word, state_at,
+    suggest_prefix, to_span, with_exit_code, with_progress,
 };
 
 /// The number of keys of each action that the text names.

@@ -5,7 +5,6 @@ use std::io::{self, Read};
 
 use bytes::Bytes;
 use client::MAX_MESSAGE_BYTES;
-use config::{DelFlags, GetFlags, PutFlags, WatchFlags};
 use process::command::{BAD_ARGUMENTS, BAD_FEATURE, CommandError, IO_FAILED};
 use proto::{
     etcdserverpb::{
@@ -15,7 +14,10 @@ use proto::{
     keys::range_end,
 };
 
-use super::output::quote;
+use super::{
+    grammar::{DelFlags, GetFlags, PutFlags, WatchFlags},
+    output::quote,
+};
 
 /// The key `\0`. As the start of a range it is the smallest key; as the end it means that the range has no end.
 const NUL_KEY: Bytes = Bytes::from_static(&[0]);

@@ -5,7 +5,7 @@ use std::{ffi::OsString, process::Command, time::Duration};
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use client::{MAX_MESSAGE_BYTES, Member, Members, describe_status, is_unanswered};
-use config::{Client, WatchFlags};
+use config::Client;
 use futures::{StreamExt, stream};
 use process::{
     command::{CommandError, INTERRUPTED},
@@ -20,6 +20,7 @@ use tonic::{Code, Request, Status, Streaming, metadata::MetadataValue, transport
 
 use super::{
     connect,
+    grammar::WatchFlags,
     output::{Printer, event_type, quote},
     raw_command_line_arguments, refusal_error, requests,
 };

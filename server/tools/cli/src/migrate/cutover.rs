@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail, ensure};
-use config::Cutover;
 use cutover::{
     Activity, Attempt, Clusters, Contents, Handover, MAX_LAG, Outcome, Plan, Request, Status,
     decide, plan,
@@ -19,6 +18,7 @@ use tokio::{
 use super::{
     abort::{abort_up_to, has_fence_for, lift},
     followers::{Answers, Followers},
+    grammar::Cutover,
     print,
     report::{describe_activity, describe_refusals},
     stop::Descendants,

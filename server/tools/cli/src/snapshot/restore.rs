@@ -9,11 +9,13 @@ use std::{
 };
 
 use anyhow::{anyhow, ensure};
-use config::{Config, SnapshotRestore};
+use config::Config;
 use process::command::{BAD_ARGUMENTS, CommandError, SIGNALED, wait_for_signal};
 use snapshot::{InitialCluster, InitialMember, Revisions, Rows, Snapshot, Target};
 use state::{BucketSink, CopyError};
 use tokio::{select, task::spawn_blocking};
+
+use super::grammar::SnapshotRestore;
 
 /// Creates the data directory of a member from `file`.
 pub(super) async fn restore(file: &Path, settings: SnapshotRestore) -> Result<(), CommandError> {

@@ -2,12 +2,13 @@
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
+use archiver::SourceFlags;
 use clap::{ArgMatches, Args, CommandFactory, Parser, ValueEnum};
-
-use crate::{
-    Client, Command, EarlyExit, Environment, clap_parser, client,
-    commands::{find_positional, takes_value},
+use config::{Client, Environment};
+use syntax::{
+    EarlyExit, clap_parser, client_flags,
     pflags::parse_duration,
+    words::{find_positional, takes_value},
 };
 
 pub(crate) const LS: &str = "ls";
@@ -39,7 +40,6 @@ pub struct Inspect {
 
 /// The commands that look into a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "each is the command of its name")]
 pub enum InspectTask {
     Ls(LsFlags),
     Du(DuFlags),
@@ -48,29 +48,6 @@ pub enum InspectTask {
     Diff(DiffFlags),
     Undo(UndoFlags),
     Ui(UiFlags),
-}
-
-/// The flags that name a snapshot file or an archive.
-#[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
-pub struct SourceFlags {
-    /// Read this snapshot file of Cairn or etcd
-    #[arg(long, value_name = "FILE", conflicts_with = "archive")]
-    pub snapshot: Option<PathBuf>,
-    /// Read this archive of 'cairn backup': a directory, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX
-    #[arg(long, value_name = "LOCATION")]
-    pub archive: Option<String>,
-    /// The file with the key that the archive is encrypted with
-    #[arg(long, value_name = "FILE")]
-    pub encryption_key_file: Option<PathBuf>,
-    /// A file with an earlier key of the archive; repeat the flag for each key
-    #[arg(long, value_name = "FILE")]
-    pub former_encryption_key_file: Vec<PathBuf>,
-    /// Read only this history of the archive, as 'cairn backup list' shows it
-    #[arg(long, value_name = "ID")]
-    pub history: Option<String>,
-    /// The directory for temporary files and the plans of undo; a snapshot or an archive needs free space for the database
-    #[arg(long, value_name = "DIRECTORY")]
-    pub scratch_dir: Option<PathBuf>,
 }
 
 /// One key, or all keys with a prefix. After parsing, exactly one of the two is set.
@@ -189,7 +166,6 @@ pub struct DiffFlags {
 
 /// What an undo does with keys that had a lease, or have one now.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the help of the flag explains them")]
 pub enum LeasedKeys {
     Skip,
     Attach,
@@ -288,7 +264,7 @@ struct Reader<F: Args> {
 
 /// List one level of the key tree
 #[derive(Parser)]
-#[command(name = LS, args = client::clap_args(), after_help = POINTS)]
+#[command(name = LS, args = client_flags::clap_args(), after_help = POINTS)]
 struct LsArgs {
     #[command(flatten)]
     reader: Reader<LsFlags>,
@@ -296,7 +272,7 @@ struct LsArgs {
 
 /// Show which prefixes and keys fill the database
 #[derive(Parser)]
-#[command(name = DU, args = client::clap_args(), after_help = POINTS)]
+#[command(name = DU, args = client_flags::clap_args(), after_help = POINTS)]
 struct DuArgs {
     #[command(flatten)]
     reader: Reader<DuFlags>,
@@ -304,7 +280,7 @@ struct DuArgs {
 
 /// Show which clients read and write which prefixes now
 #[derive(Parser)]
-#[command(name = TOP, args = client::clap_args())]
+#[command(name = TOP, args = client_flags::clap_args())]
 struct TopArgs {
     #[command(flatten)]
     flags: TopFlags,
@@ -314,7 +290,7 @@ struct TopArgs {
 
 /// Show the changes of a key or a prefix; with --archive also their times and users
 #[derive(Parser)]
-#[command(name = HISTORY, args = client::clap_args(), after_help = POINTS)]
+#[command(name = HISTORY, args = client_flags::clap_args(), after_help = POINTS)]
 struct HistoryArgs {
     #[command(flatten)]
     reader: Reader<HistoryFlags>,
@@ -322,7 +298,7 @@ struct HistoryArgs {
 
 /// Show how the keys differ between two points
 #[derive(Parser)]
-#[command(name = DIFF, args = client::clap_args(), after_help = POINTS)]
+#[command(name = DIFF, args = client_flags::clap_args(), after_help = POINTS)]
 struct DiffArgs {
     #[command(flatten)]
     reader: Reader<DiffFlags>,
@@ -330,7 +306,7 @@ struct DiffArgs {
 
 /// Write the earlier state of a key or a prefix into the running cluster
 #[derive(Parser)]
-#[command(name = UNDO, args = client::clap_args(), after_help = POINTS)]
+#[command(name = UNDO, args = client_flags::clap_args(), after_help = POINTS)]
 struct UndoArgs {
     #[command(flatten)]
     reader: Reader<UndoFlags>,
@@ -338,7 +314,7 @@ struct UndoArgs {
 
 /// Open the console in a browser
 #[derive(Parser)]
-#[command(name = UI, args = client::clap_args())]
+#[command(name = UI, args = client_flags::clap_args())]
 #[command(mut_arg("snapshot", |arg| arg.hide(true)))]
 struct UiArgs {
     #[command(flatten)]
@@ -365,7 +341,7 @@ pub(crate) fn parse(
     name: &str,
     args: Vec<String>,
     env: &Environment,
-) -> Result<Command, EarlyExit> {
+) -> Result<Inspect, EarlyExit> {
     let args = move_trailing_prefix_flag(name, args);
     match name {
         LS => clap_parser::parse(args, |args: LsArgs, matches| {
@@ -442,7 +418,7 @@ impl<F: Args> Reader<F> {
         to_task: fn(F) -> InspectTask,
         matches: &ArgMatches,
         env: &Environment,
-    ) -> Result<Command, String> {
+    ) -> Result<Inspect, String> {
         let json = parse_format(&self.format.write_out)?;
         to_command(to_task(self.flags), self.source, json, matches, env)
     }
@@ -454,32 +430,15 @@ fn to_command(
     json: bool,
     matches: &ArgMatches,
     env: &Environment,
-) -> Result<Command, String> {
+) -> Result<Inspect, String> {
     source.check()?;
     task.check(&source)?;
-    Ok(Command::Inspect(Box::new(Inspect {
-        client: Client::from_clap(matches, env)?,
+    Ok(Inspect {
+        client: client_flags::from_clap(matches, env)?,
         source,
         json,
         task,
-    })))
-}
-
-impl SourceFlags {
-    fn check(&self) -> Result<(), String> {
-        let has_archive_flags = self.encryption_key_file.is_some()
-            || !self.former_encryption_key_file.is_empty()
-            || self.history.is_some();
-        match self.archive.as_deref() {
-            Some("") => Err(
-                "--archive is empty: give a folder, or a URL such as s3://BUCKET/PREFIX".to_owned(),
-            ),
-            None if has_archive_flags => {
-                Err("--history and the encryption keys need --archive".to_owned())
-            }
-            _ => Ok(()),
-        }
-    }
+    })
 }
 
 impl KeyOrPrefix {
@@ -551,8 +510,9 @@ impl InspectTask {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Command;
 
-    fn parse(line: &str) -> Result<Command, crate::Error> {
+    fn parse(line: &str) -> Result<Command, syntax::Error> {
         let args = line.split_whitespace().map(str::to_owned);
         crate::parse(args, std::iter::empty(), |_| unreachable!("no file"))
     }

@@ -1,8 +1,9 @@
 //! The command lines of `cairn get`, `put`, `del` and `watch`, which are those of etcdctl.
 
-use crate::{
-    Client, Command, EarlyExit, Environment, Error,
-    client::{CLIENT_FLAGS, ClientFlagReader},
+use config::{Client, Environment};
+use syntax::{
+    EarlyExit, Error,
+    client_flags::{self, CLIENT_FLAGS, ClientFlagReader},
     pflags::{CommandSpec, FlagSpec, Matches, bool_flag, int_flag, text_flag},
 };
 
@@ -221,7 +222,7 @@ pub(crate) fn parse(
     command: &CommandSpec,
     args: &[String],
     env: &Environment,
-) -> Result<Command, EarlyExit> {
+) -> Result<KeyCommand, EarlyExit> {
     // For `watch`, the arguments after `--` are a program to run for each event.
     let separator = args.iter().position(|arg| arg == "--");
     let (args, program) = match separator {
@@ -237,13 +238,13 @@ pub(crate) fn parse(
     let hex = settings
         .boolean("hex")
         .map_err(|problem| Error::Command(format!("Error: {problem}")))?;
-    Ok(Command::Keys(Box::new(KeyCommand {
-        client: Client::from_pflags(&matches, env)?,
+    Ok(KeyCommand {
+        client: client_flags::from_pflags(&matches, env)?,
         write_out: settings.text("write-out"),
         hex,
         task: read_task(command.name, &matches, env, program),
         words: matches.positionals,
-    })))
+    })
 }
 
 fn read_task(

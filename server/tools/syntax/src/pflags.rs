@@ -1,24 +1,24 @@
 //! The flags of the commands that replace etcd's tools. etcd parses them with the Go library pflag, so their rules differ
 //! from the server's: flags need two dashes, the usage text is printed after each error, and the exit code is 1.
 
+#![expect(missing_docs, reason = "the names are those of pflag")]
+
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use clap::{Arg, ArgAction};
-
-use crate::{
-    EarlyExit, Error,
-    commands::take_subcommand,
-    sources::split_flag,
+use config::{
     spelling::{closest, suggest},
-    values,
+    split_flag, values,
 };
 
+use crate::{EarlyExit, Error, words::take_subcommand};
+
 /// The command that starts a gateway or proxy.
-pub(crate) const START: &str = "start";
+pub const START: &str = "start";
 
 /// The type of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ValueType {
+pub enum ValueType {
     Text,
     /// A comma-separated list. Repeating the flag appends to it.
     List,
@@ -68,7 +68,7 @@ impl ValueType {
 
 /// The definition of a flag.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct FlagSpec {
+pub struct FlagSpec {
     pub name: &'static str,
     pub value_type: ValueType,
     pub default: &'static str,
@@ -78,11 +78,7 @@ pub(crate) struct FlagSpec {
 }
 
 /// A flag whose default is the zero value of its type.
-pub(crate) const fn flag(
-    name: &'static str,
-    value_type: ValueType,
-    help: &'static str,
-) -> FlagSpec {
+pub const fn flag(name: &'static str, value_type: ValueType, help: &'static str) -> FlagSpec {
     let default = match value_type {
         ValueType::Text | ValueType::List => "",
         ValueType::Bool => "false",
@@ -98,19 +94,19 @@ pub(crate) const fn flag(
     }
 }
 
-pub(crate) const fn text_flag(name: &'static str, help: &'static str) -> FlagSpec {
+pub const fn text_flag(name: &'static str, help: &'static str) -> FlagSpec {
     flag(name, ValueType::Text, help)
 }
 
-pub(crate) const fn bool_flag(name: &'static str, help: &'static str) -> FlagSpec {
+pub const fn bool_flag(name: &'static str, help: &'static str) -> FlagSpec {
     flag(name, ValueType::Bool, help)
 }
 
-pub(crate) const fn int_flag(name: &'static str, help: &'static str) -> FlagSpec {
+pub const fn int_flag(name: &'static str, help: &'static str) -> FlagSpec {
     flag(name, ValueType::Int, help)
 }
 
-pub(crate) const fn duration_flag(name: &'static str, help: &'static str) -> FlagSpec {
+pub const fn duration_flag(name: &'static str, help: &'static str) -> FlagSpec {
     flag(name, ValueType::Duration, help)
 }
 
@@ -173,7 +169,7 @@ impl FlagSpec {
 
 /// The definition of a group of commands, such as `snapshot`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct GroupSpec {
+pub struct GroupSpec {
     pub name: &'static str,
     pub summary: &'static str,
     pub commands: &'static [CommandSpec],
@@ -220,7 +216,7 @@ impl GroupSpec {
 
 /// The definition of a command.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct CommandSpec {
+pub struct CommandSpec {
     /// The group's name, such as `gateway`; empty for a command without a group.
     pub group: &'static str,
     /// The command's name, such as `start`.
@@ -326,7 +322,7 @@ impl CommandSpec {
 }
 
 /// The heading in help texts for the flags that commands have in common.
-pub(crate) const GLOBAL_FLAGS: &str = "Global Flags";
+pub const GLOBAL_FLAGS: &str = "Global Flags";
 
 /// Converts flags to clap arguments, which the help lists under the heading [`GLOBAL_FLAGS`].
 pub(crate) fn to_global_args(flags: &[FlagSpec]) -> impl Iterator<Item = Arg> {
@@ -365,7 +361,7 @@ fn find_start(args: &[String]) -> Option<usize> {
 
 /// The flags and positional arguments of a command line.
 #[derive(Debug, Default)]
-pub(crate) struct Matches {
+pub struct Matches {
     specs: Vec<FlagSpec>,
     /// The values of the flags that are set.
     values: BTreeMap<&'static str, Vec<String>>,
@@ -531,7 +527,7 @@ impl Matches {
 }
 
 /// Splits a comma-separated list. An empty text has no items.
-pub(crate) fn split_list(value: &str) -> Vec<String> {
+pub fn split_list(value: &str) -> Vec<String> {
     match value {
         "" => Vec::new(),
         value => value.split(',').map(str::to_owned).collect(),
@@ -539,7 +535,7 @@ pub(crate) fn split_list(value: &str) -> Vec<String> {
 }
 
 /// Parses a duration, with the error texts of Go's `time.ParseDuration`.
-pub(crate) fn parse_duration(value: &str) -> Result<Duration, String> {
+pub fn parse_duration(value: &str) -> Result<Duration, String> {
     values::parse_duration(value).ok_or_else(|| {
         let starts_with_digit = value.starts_with(|c: char| c.is_ascii_digit());
         let unit = value.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');

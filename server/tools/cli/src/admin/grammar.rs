@@ -2,14 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use crate::{
-    Client, Command, EarlyExit, Environment, Error,
-    client::{CLIENT_FLAGS, ClientFlagReader},
+use config::{Client, Environment, values};
+use syntax::{
+    EarlyExit, Error,
+    client_flags::{self, CLIENT_FLAGS, ClientFlagReader},
     pflags::{CommandSpec, FlagSpec, GroupSpec, bool_flag, int_flag, text_flag},
-    values,
 };
 
-/// A command for administrators. As for a [`crate::KeyCommand`], its arguments are checked when it runs.
+use crate::keys::grammar::{FROM_KEY, PREFIX};
+
+/// A command for administrators. As for a `KeyCommand`, its arguments are checked when it runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Admin {
     /// How to connect to the members.
@@ -70,7 +72,7 @@ const ASKS: FlagSpec = bool_flag(
     "ask for the password twice; if false, read one line of standard input",
 )
 .with_default("true");
-const PERMISSION_FLAGS: &[FlagSpec] = &[crate::keys::FROM_KEY, crate::keys::PREFIX, NO_TABLE];
+const PERMISSION_FLAGS: &[FlagSpec] = &[FROM_KEY, PREFIX, NO_TABLE];
 
 const fn command(
     group: &'static str,
@@ -177,11 +179,7 @@ pub(crate) fn names() -> impl Iterator<Item = &'static str> {
 }
 
 /// Parses the arguments after one of the [`names`].
-pub(crate) fn parse(
-    name: &str,
-    args: Vec<String>,
-    env: &Environment,
-) -> Result<Command, EarlyExit> {
+pub(crate) fn parse(name: &str, args: Vec<String>, env: &Environment) -> Result<Admin, EarlyExit> {
     let find = |commands: &[CommandSpec], name: &str| {
         *commands
             .iter()
@@ -200,8 +198,8 @@ pub(crate) fn parse(
         env,
     };
     let formats = command.flags.iter().filter(|flag| flag.name == "write-out");
-    Ok(Command::Admin(Box::new(Admin {
-        client: Client::from_pflags(&matches, env)?,
+    Ok(Admin {
+        client: client_flags::from_pflags(&matches, env)?,
         group: command.group,
         name: command.name,
         positionals: command.positionals,
@@ -216,5 +214,5 @@ pub(crate) fn parse(
             .map(|flag| (flag.name, matches.text(flag.name)))
             .collect(),
         words: matches.positionals,
-    })))
+    })
 }

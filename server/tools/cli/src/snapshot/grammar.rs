@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use crate::{
-    Client, Command, Config, EarlyExit, Environment, Error,
-    client::{CLIENT_FLAGS, ClientFlagReader, NO_EFFECT},
+use config::{Client, Config, Environment};
+use syntax::{
+    EarlyExit, Error,
+    client_flags::{self, CLIENT_FLAGS, ClientFlagReader, NO_EFFECT},
     pflags::{
         CommandSpec, FlagSpec, GroupSpec, Matches, ValueType, bool_flag, duration_flag, flag,
         text_flag,
     },
-    server,
 };
 
 pub(crate) const SNAPSHOT: &str = "snapshot";
@@ -168,11 +168,11 @@ pub(crate) const COMMANDS: GroupSpec = GroupSpec {
 };
 
 /// Parses the arguments after `snapshot`.
-pub(crate) fn parse(args: Vec<String>, env: &Environment) -> Result<Command, EarlyExit> {
+pub(crate) fn parse(args: Vec<String>, env: &Environment) -> Result<Snapshot, EarlyExit> {
     let (command, matches) = COMMANDS.parse(args)?;
     let task = match command {
         "save" => {
-            let client = Box::new(Client::from_pflags(&matches, env)?);
+            let client = Box::new(client_flags::from_pflags(&matches, env)?);
             // Saving has no timeout unless one was set explicitly.
             let settings = ClientFlagReader {
                 matches: &matches,
@@ -196,10 +196,10 @@ pub(crate) fn parse(args: Vec<String>, env: &Environment) -> Result<Command, Ear
         })),
     };
 
-    Ok(Command::Snapshot(Box::new(Snapshot {
+    Ok(Snapshot {
         files: matches.positionals,
         task,
-    })))
+    })
 }
 
 /// The configuration that a server would have with the [`MEMBER_FLAGS`] of this command line.
@@ -207,11 +207,10 @@ fn read_member(matches: &Matches) -> Result<Config, Error> {
     let args = MEMBER_FLAGS
         .iter()
         .filter(|name| !matches.text(name).is_empty())
-        .map(|name| format!("--{name}={}", matches.text(name)))
-        .collect();
+        .map(|name| format!("--{name}={}", matches.text(name)));
     let no_file = |_: &str| Err(std::io::ErrorKind::NotFound.into());
-    match server::parse(args, &Environment::new(), no_file) {
-        Ok(Command::Run(config)) => Ok(*config),
+    match config::parse(args, std::iter::empty(), no_file) {
+        Ok(config::Command::Run(config)) => Ok(*config),
         Ok(_) => Err(Error::Command(
             "Error: these flags do not describe a member".to_owned(),
         )),
@@ -223,15 +222,13 @@ fn read_member(matches: &Matches) -> Result<Config, Error> {
 mod tests {
     use super::*;
 
-    fn parse_snapshot(args: &[&str], env: &[(&str, &str)]) -> Result<Command, Error> {
-        crate::tests::parse_with_env(&[&[SNAPSHOT], args].concat(), env)
+    fn parse_snapshot(args: &[&str], env: &[(&str, &str)]) -> Result<Snapshot, EarlyExit> {
+        let env = env.iter().map(|&(name, value)| (name.into(), value.into()));
+        parse(args.iter().map(|&arg| arg.into()).collect(), &env.collect())
     }
 
     fn parse_valid(args: &[&str], env: &[(&str, &str)]) -> Snapshot {
-        match parse_snapshot(args, env) {
-            Ok(Command::Snapshot(snapshot)) => *snapshot,
-            other => panic!("{args:?}: {other:?}"),
-        }
+        parse_snapshot(args, env).unwrap()
     }
 
     #[test]
@@ -292,7 +289,7 @@ mod tests {
             ),
         ] {
             match parse_snapshot(args, &[]) {
-                Err(Error::Command(text)) => {
+                Err(EarlyExit::Error(Error::Command(text))) => {
                     assert!(
                         text.starts_with("Error: ") && text.contains(expected),
                         "{text}"
@@ -303,7 +300,7 @@ mod tests {
         }
         assert!(matches!(
             parse_snapshot(&["restore", "-h"], &[]),
-            Ok(Command::Print(_))
+            Err(EarlyExit::Help(_))
         ));
     }
 }

@@ -2,12 +2,12 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use crate::{
-    Command, EarlyExit, Error, KeyPair,
+use config::{KeyPair, TLS12, TLS13};
+use syntax::{
+    EarlyExit, Error,
     pflags::{
         CommandSpec, Matches, START, ValueType, bool_flag, duration_flag, flag, int_flag, text_flag,
     },
-    security::{TLS12, TLS13},
 };
 
 /// The settings of the gRPC proxy, which serves clients from its cache or forwards to members.
@@ -282,12 +282,12 @@ const MAX_MESSAGE_BYTES: usize = i32::MAX as usize;
 const DEFAULT_MAX_SEND_BYTES: usize = 2 << 20;
 
 /// Parses the arguments after `grpc-proxy`.
-pub(crate) fn parse(args: &[String]) -> Result<Command, EarlyExit> {
+pub(crate) fn parse(args: &[String]) -> Result<GrpcProxy, EarlyExit> {
     let matches = COMMAND.parse_start(args)?;
     check_flag_combinations(&matches).map_err(Error::Command)?;
 
     let streams = matches.integer("max-concurrent-streams");
-    Ok(Command::GrpcProxy(Box::new(GrpcProxy {
+    Ok(GrpcProxy {
         listen_addr: matches.text("listen-addr"),
         metrics_addr: matches.text("metrics-addr"),
         listen_tls: read_listen_tls(&matches)?,
@@ -310,7 +310,7 @@ pub(crate) fn parse(args: &[String]) -> Result<Command, EarlyExit> {
         ordering: matches.bool("experimental-serializable-ordering"),
         log_requests: matches.bool("experimental-enable-grpc-logging"),
         debug: matches.bool("debug"),
-    })))
+    })
 }
 
 /// Checks that the flags are consistent, in etcd's order and with its messages.
@@ -428,15 +428,13 @@ fn read_member_connections(matches: &Matches) -> Result<MemberConnections, Error
 mod tests {
     use super::*;
 
-    fn parse_start(args: &[&str]) -> Result<Command, Error> {
-        crate::tests::parse_args(&[&[GRPC_PROXY, START], args].concat())
+    fn parse_start(args: &[&str]) -> Result<GrpcProxy, EarlyExit> {
+        let args = [START].iter().chain(args);
+        parse(&args.map(|&arg| arg.into()).collect::<Vec<_>>())
     }
 
     fn parse_proxy(args: &[&str]) -> GrpcProxy {
-        match parse_start(args) {
-            Ok(Command::GrpcProxy(proxy)) => *proxy,
-            other => panic!("{args:?}: {other:?}"),
-        }
+        parse_start(args).unwrap()
     }
 
     #[test]
@@ -494,7 +492,7 @@ mod tests {
             &["--trusted-ca-file=a", "--auto-tls"],
         ] {
             assert!(
-                matches!(parse_start(args), Err(Error::Command(_))),
+                matches!(parse_start(args), Err(EarlyExit::Error(_))),
                 "{args:?}"
             );
         }

@@ -1,6 +1,8 @@
-//! The help of the program, and of the commands that take the server's flags.
+//! The help of the program: its commands, and the server's flags.
 
-use crate::{Effect, Flag, flags};
+use config::{Effect, Flag, all_flags};
+
+use crate::offline::{CHECK_SUMMARY, CHECK_USAGE, EXPORT_SUMMARY, EXPORT_USAGE};
 
 /// The usage and the summary of each command.
 const COMMANDS: [(&str, &str); 20] = [
@@ -71,14 +73,6 @@ const COMMANDS: [(&str, &str); 20] = [
     ("help [COMMAND]", "Print this help, or that of a command."),
 ];
 
-pub(crate) const EXPORT_USAGE: &str =
-    "export --data-dir DIRECTORY [--wal-dir DIRECTORY] NEW-DIRECTORY";
-pub(crate) const EXPORT_SUMMARY: &str =
-    "Convert the data of a stopped server into a data directory for etcd.";
-pub(crate) const CHECK_USAGE: &str =
-    "check --data-dir DIRECTORY [--wal-dir DIRECTORY] [-w simple|json]";
-pub(crate) const CHECK_SUMMARY: &str =
-    "Read all data of a stopped server, and report any corruption.";
 pub(crate) const CONFIG_FILE_HELP: &str = "Path to a config file in YAML or JSON. If set, other flags and environment variables are ignored.";
 
 /// What `--help` prints.
@@ -89,7 +83,7 @@ pub fn help() -> String {
     }
 
     let mut section = "";
-    for flag in flags::all_flags() {
+    for flag in all_flags() {
         if flag.section != section {
             section = flag.section;
             text += &format!("\n{section}:\n");
@@ -111,13 +105,5 @@ pub fn help() -> String {
     text + &format!(
         "\nOther:\n  --config-file ''\n    {CONFIG_FILE_HELP}\n  --version\n    Print the version.\n  --help\n    \
          Print this help.\n"
-    )
-}
-
-/// The help of `export` or `check`.
-pub(crate) fn offline_help(usage: &str, summary: &str) -> String {
-    format!(
-        "Usage:\n\n  cairn {usage}\n    {summary}\n\nThe data is located as for a server: by flags, environment \
-         variables or --config-file. See 'cairn help'.\n"
     )
 }

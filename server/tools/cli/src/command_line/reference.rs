@@ -3,13 +3,14 @@
 use std::{fs, path::Path};
 
 use clap::{Arg, Command};
+use syntax::{client_flags, pflags::GLOBAL_FLAGS};
 
-use crate::{client, completion::COMMAND_TREE, pflags::GLOBAL_FLAGS};
+use super::COMMAND_TREE;
 
 const INTRODUCTION: &str = "\
 # Flags and commands
 
-This page is generated from the tables in `server/support/config`: `CAIRN_WRITE=1 cargo test -p config reference` writes it.
+This page is generated from the definitions of the flags: `make generate` writes it.
 
 `cairn help COMMAND` prints the help of a command. Flags may stand before or after the command. Turn a boolean off with \
 `--flag=false`. Write durations as `500ms`, `1h30m` or `14d`, and sizes as `1048576`, `2GB` or `512MiB`.
@@ -36,7 +37,7 @@ fn render_page() -> String {
         }
     }
 
-    let client_flags: Vec<Arg> = client::clap_args().collect();
+    let client_flags: Vec<Arg> = client_flags::clap_args().collect();
     page += CLIENT_INTRODUCTION;
     page += &render_table(&client_flags.iter().collect::<Vec<_>>());
 

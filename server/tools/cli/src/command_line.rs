@@ -1,29 +1,40 @@
 //! Finds the sub-command in a command line. Flags may stand before it, as they do for etcdctl and etcdutl.
 
-use crate::{
-    Command, EarlyExit, Environment, Error, ReadFile, admin,
-    backup::{self, BACKUP},
-    completion::{self, COMMAND_TREE, COMPLETION},
-    flags::{self, Kind},
-    grpc_proxy::{self, GRPC_PROXY},
-    inspect::{self, DIFF, DU, HISTORY, LS, TOP, UI, UNDO},
-    keys,
-    mcp::{self, MCP},
-    migrate::{self, MIGRATE},
-    offline::{self, CHECK, EXPORT},
-    pflags::usage_error,
-    server,
-    snapshot::{self, SNAPSHOT},
+mod completion;
+mod help;
+#[cfg(test)]
+mod reference;
+
+use std::path::PathBuf;
+
+use archiver::grammar::{self as backup, BACKUP};
+use config::{
+    Client, Config, Environment, Kind, find_flag,
     spelling::{closest, suggest},
-    standby::{self, STANDBY},
-    tcp_gateway::{self, GATEWAY},
-    usage::{self, USAGE},
+};
+use syntax::{
+    EarlyExit, Error,
+    words::{HELP, find_positional, takes_value},
 };
 
-/// The command that prints the help of another one.
-const HELP: &str = "help";
+use self::completion::{COMMAND_TREE, COMPLETION};
+pub use self::help::help;
+use crate::{
+    admin::grammar as admin,
+    grpc_proxy::grammar::{self as grpc_proxy, GRPC_PROXY},
+    inspect::grammar::{self as inspect, DIFF, DU, HISTORY, LS, TOP, UI, UNDO},
+    keys::grammar as keys,
+    mcp_server::grammar::{self as mcp, MCP},
+    migrate::grammar::{self as migrate, MIGRATE},
+    offline::{self, CHECK, EXPORT},
+    snapshot::grammar::{self as snapshot, SNAPSHOT},
+    standby::grammar::{self as standby, STANDBY},
+    tcp_gateway::grammar::{self as tcp_gateway, GATEWAY},
+    usage::grammar::{self as usage, USAGE},
+};
+
 /// The same as `--version`.
-pub(crate) const VERSION: &str = "version";
+const VERSION: &str = "version";
 
 const COMMAND_NAMES: [&str; 24] = [
     BACKUP,
@@ -52,6 +63,82 @@ const COMMAND_NAMES: [&str; 24] = [
     VERSION,
 ];
 
+/// The command to run.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Command {
+    /// Run a server.
+    Run(Box<Config>),
+    /// Convert the data of a stopped server into a data directory for etcd.
+    Export {
+        /// Locates the data.
+        config: Box<Config>,
+        /// The data directory to create.
+        output: PathBuf,
+    },
+    /// Read all data of a stopped server and report any corruption.
+    Check {
+        /// Locates the data.
+        config: Box<Config>,
+        /// Whether the output is JSON.
+        json: bool,
+    },
+    /// Forward client connections to members.
+    TcpGateway(tcp_gateway::TcpGateway),
+    /// Run the gRPC proxy.
+    GrpcProxy(Box<grpc_proxy::GrpcProxy>),
+    /// Write or read a cluster's backup archive.
+    Backup(Box<backup::Backup>),
+    /// Save a member's snapshot, or use a snapshot file.
+    Snapshot(Box<snapshot::Snapshot>),
+    /// Move from a running etcd, or back to one.
+    Migrate(Box<migrate::Migrate>),
+    /// Watch a standby, or change the roles of two sites.
+    Standby(Box<standby::Standby>),
+    /// Serve the Model Context Protocol.
+    Mcp(Box<mcp::Mcp>),
+    /// Get, put, delete or watch keys.
+    Keys(Box<keys::KeyCommand>),
+    /// Manage members, alarms, users and leases, hold a lock, or run a transaction.
+    Admin(Box<admin::Admin>),
+    /// Look into a store, or undo changes in it.
+    Inspect(Box<inspect::Inspect>),
+    /// Show the resource usage of each client and key prefix, as running members report it.
+    Usage {
+        /// How to connect to the members.
+        client: Box<Client>,
+        /// Whether the output is JSON.
+        json: bool,
+    },
+    /// Print this text: a sub-command's help, or a completion script.
+    Print(String),
+    /// Print the version.
+    Version,
+    /// Print the help.
+    Help,
+}
+
+/// A function that reads the config file at a path.
+pub(crate) trait ReadFile: FnOnce(&str) -> std::io::Result<Vec<u8>> {}
+
+impl<F: FnOnce(&str) -> std::io::Result<Vec<u8>>> ReadFile for F {}
+
+/// Parses the command line (without the program name), the environment and the config file, which `read_file` reads.
+/// With a config file, flags and variables are ignored.
+///
+/// # Errors
+/// The problem, and how to fix it.
+pub fn parse(
+    args: impl Iterator<Item = String>,
+    env: impl Iterator<Item = (String, String)>,
+    read_file: impl FnOnce(&str) -> std::io::Result<Vec<u8>>,
+) -> Result<Command, Error> {
+    match dispatch(args.collect(), &env.collect(), read_file) {
+        Ok(command) => Ok(command),
+        Err(EarlyExit::Help(text)) => Ok(Command::Print(text)),
+        Err(EarlyExit::Error(error)) => Err(error),
+    }
+}
+
 fn command_names() -> Vec<&'static str> {
     COMMAND_NAMES.into_iter().chain(admin::names()).collect()
 }
@@ -67,30 +154,37 @@ pub(crate) fn dispatch(
         .iter()
         .find(|command| Some(command.name) == name)
     {
-        return keys::parse(command, &args, env);
+        return Ok(Command::Keys(keys::parse(command, &args, env)?.into()));
     }
-    match name {
-        Some(BACKUP) => backup::parse(args, env),
-        Some(CHECK) => offline::parse_check(args, env, read_file),
-        Some(COMPLETION) => completion::parse(args),
-        Some(EXPORT) => offline::parse_export(args, env, read_file),
-        Some(GATEWAY) => tcp_gateway::parse(&args),
-        Some(GRPC_PROXY) => grpc_proxy::parse(&args),
+    Ok(match name {
+        Some(BACKUP) => Command::Backup(backup::parse(args, env)?.into()),
+        Some(CHECK) => offline::parse_check(args, env, read_file)?,
+        Some(COMPLETION) => Command::Print(completion::parse(args)?),
+        Some(EXPORT) => offline::parse_export(args, env, read_file)?,
+        Some(GATEWAY) => Command::TcpGateway(tcp_gateway::parse(&args)?),
+        Some(GRPC_PROXY) => Command::GrpcProxy(grpc_proxy::parse(&args)?.into()),
         Some(name @ (DIFF | DU | HISTORY | LS | TOP | UI | UNDO)) => {
-            inspect::parse(name, args, env)
+            Command::Inspect(inspect::parse(name, args, env)?.into())
         }
-        Some(MCP) => mcp::parse(args, env),
-        Some(MIGRATE) => migrate::parse(args, env),
-        Some(SNAPSHOT) => snapshot::parse(args, env),
-        Some(STANDBY) => standby::parse(args, env),
-        Some(USAGE) => usage::parse(args, env),
-        Some(VERSION) => {
-            args.insert(0, "--version".to_owned());
-            Ok(server::parse(args, env, read_file)?)
+        Some(MCP) => Command::Mcp(mcp::parse(args, env)?.into()),
+        Some(MIGRATE) => Command::Migrate(migrate::parse(args, env)?.into()),
+        Some(SNAPSHOT) => Command::Snapshot(snapshot::parse(args, env)?.into()),
+        Some(STANDBY) => Command::Standby(standby::parse(args, env)?.into()),
+        Some(USAGE) => {
+            let (client, json) = usage::parse(args, env)?;
+            Command::Usage { client, json }
         }
-        Some(name) => admin::parse(name, args, env),
-        None => Ok(server::parse(args, env, read_file)?),
-    }
+        Some(VERSION) | None => {
+            let version = name.map(|_| "--version".to_owned());
+            let args = version.into_iter().chain(args);
+            match config::parse(args, env.clone().into_iter(), read_file)? {
+                config::Command::Run(config) => Command::Run(config),
+                config::Command::Version => Command::Version,
+                config::Command::Help => Command::Help,
+            }
+        }
+        Some(name) => Command::Admin(admin::parse(name, args, env)?.into()),
+    })
 }
 
 /// Removes the name of the sub-command from the arguments, and returns it; `None` if the arguments start a server.
@@ -135,75 +229,11 @@ fn take_command_name(args: &mut Vec<String>) -> Result<Option<&'static str>, Err
     Ok(command_name)
 }
 
-/// Removes the name of a sub-command from `args` and returns it, such as `save` for the group `snapshot`. `usage` is
-/// the group's help text.
-pub(crate) fn take_subcommand(
-    group: &clap::Command,
-    usage: &str,
-    args: &mut Vec<String>,
-) -> Result<String, EarlyExit> {
-    // `cairn GROUP help` means `cairn GROUP --help`.
-    if args.first().is_some_and(|word| word == HELP) {
-        "--help".clone_into(&mut args[0]);
-    }
-
-    let command_path = format!("cairn {}", group.get_name());
-    let names: Vec<&str> = group
-        .get_subcommands()
-        .map(clap::Command::get_name)
-        .collect();
-    let Some(index) = find_positional(args, &names, |arg| takes_value(group, arg)) else {
-        if args.is_empty() || args.iter().any(|arg| is_help_flag(arg)) {
-            return Err(EarlyExit::Help(usage.to_owned()));
-        }
-        return Err(usage_error(
-            &format!("{command_path} needs a command"),
-            usage,
-        ));
-    };
-
-    let word = args.remove(index);
-    if !names.contains(&word.as_str()) {
-        let hint = suggest(closest(&word, names).map(|name| format!("{command_path} {name}")));
-        return Err(usage_error(
-            &format!("{command_path} has no command {word:?}{hint}"),
-            usage,
-        ));
-    }
-    Ok(word)
-}
-
-/// Whether an argument asks for help.
-pub(crate) fn is_help_flag(arg: &str) -> bool {
-    matches!(arg, "-h" | "-help" | "--help")
-}
-
-/// The index of the first argument that is neither a flag nor the value of one. A word after an unknown flag counts as
-/// its value unless it is one of `commands`, so that the error is about the flag.
-pub(crate) fn find_positional(
-    args: &[String],
-    commands: &[&str],
-    takes_value: impl Fn(&str) -> Option<bool>,
-) -> Option<usize> {
-    let mut index = 0;
-    loop {
-        let arg = args.get(index).filter(|arg| *arg != "--")?;
-        if !arg.starts_with('-') {
-            return Some(index);
-        }
-        let next = args.get(index + 1)?;
-        let looks_like_value = || !next.starts_with('-') && !commands.contains(&next.as_str());
-        // `takes_value` returns `None` for an unknown flag.
-        let has_value = !arg.contains('=') && takes_value(arg).unwrap_or_else(looks_like_value);
-        index += 1 + usize::from(has_value);
-    }
-}
-
 /// Like [`takes_value`], for the flags of the server and of all sub-commands.
 fn any_command_takes_value(arg: &str) -> Option<bool> {
     // The server's flags may also have a single dash.
     let name = arg.trim_start_matches('-');
-    match flags::find(name) {
+    match find_flag(name) {
         Some(flag) => Some(flag.kind != Kind::Bool),
         // `--config-file` is not in the table of flags.
         None if name == "config-file" => Some(true),
@@ -211,23 +241,6 @@ fn any_command_takes_value(arg: &str) -> Option<bool> {
             .get_subcommands()
             // Skip `gateway` and `grpc-proxy`: they find their sub-command `start` by themselves, by etcd's rules.
             .filter(|command| ![GATEWAY, GRPC_PROXY].contains(&command.get_name()))
-            .find_map(|command| takes_value(command, arg)),
-    }
-}
-
-/// Whether `arg`, such as `--user` or `-w`, is followed by its value. `None` if neither `command` nor one of its
-/// sub-commands has this flag.
-pub(crate) fn takes_value(command: &clap::Command, arg: &str) -> Option<bool> {
-    let matches_arg = |flag: &&clap::Arg| match arg.strip_prefix("--") {
-        Some(name) => flag.get_long() == Some(name),
-        None => flag
-            .get_short()
-            .is_some_and(|letter| arg.chars().eq(['-', letter])),
-    };
-    match command.get_arguments().find(matches_arg) {
-        Some(flag) => Some(flag.get_action().takes_values()),
-        None => command
-            .get_subcommands()
             .find_map(|command| takes_value(command, arg)),
     }
 }
@@ -255,12 +268,16 @@ fn check_for_typo(word: &str, is_first_argument: bool) -> Result<(), Error> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
+    pub(crate) fn parse_args(args: &[&str]) -> Result<Command, Error> {
+        let args = args.iter().map(|&arg| arg.into());
+        super::parse(args, std::iter::empty(), |_| unreachable!("no file"))
+    }
+
     fn parse(line: &str) -> Result<Command, Error> {
-        let args = line.split_whitespace().map(str::to_owned);
-        crate::parse(args, std::iter::empty(), |_| unreachable!("no file"))
+        parse_args(&line.split_whitespace().collect::<Vec<_>>())
     }
 
     #[test]

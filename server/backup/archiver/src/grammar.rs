@@ -6,17 +6,15 @@ use std::{
     time::Duration,
 };
 
-use address::Url;
-use clap::{ArgMatches, Args, Parser};
-
-use crate::{
-    Client, Command, EarlyExit, Environment, clap_parser, client,
-    pflags::parse_duration,
-    server::parse_members,
+use clap::{ArgMatches, Args, CommandFactory, Parser};
+use config::{
+    Client, Environment, Url, parse_members,
     values::{non_empty_path, parse_integer},
 };
+use syntax::{EarlyExit, clap_parser, client_flags, pflags::parse_duration};
 
-pub(crate) const BACKUP: &str = "backup";
+/// The name of the command.
+pub const BACKUP: &str = "backup";
 
 /// The minimum time between two full backups (bases). More frequent ones cost more than replaying a longer log.
 const MIN_BASE_INTERVAL: Duration = Duration::from_secs(60);
@@ -133,9 +131,9 @@ pub enum RestoreOutput {
 /// Back up a cluster, and restore it to any point in time
 #[derive(Parser)]
 #[command(name = BACKUP)]
-pub(crate) enum BackupArgs {
+enum BackupArgs {
     /// Back up a cluster continuously: its log every 10 seconds, and a full backup (base) periodically
-    #[command(args = client::clap_args())]
+    #[command(args = client_flags::clap_args())]
     Run {
         #[command(flatten)]
         writer: WriterArgs,
@@ -143,7 +141,7 @@ pub(crate) enum BackupArgs {
         run: RunArgs,
     },
     /// Write one full backup (base) of the current database
-    #[command(args = client::clap_args())]
+    #[command(args = client_flags::clap_args())]
     Now {
         #[command(flatten)]
         writer: WriterArgs,
@@ -208,7 +206,7 @@ pub(crate) enum BackupArgs {
 }
 
 #[derive(Args)]
-pub(crate) struct ArchiveArgs {
+struct ArchiveArgs {
     /// The location of the archive: a directory, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX (required)
     #[arg(long, value_name = "LOCATION")]
     archive: Option<String>,
@@ -221,7 +219,7 @@ pub(crate) struct ArchiveArgs {
 }
 
 #[derive(Args)]
-pub(crate) struct FormatArgs {
+struct FormatArgs {
     /// The output format (simple, json)
     #[arg(long, short, value_name = "FORMAT", default_value = "simple")]
     write_out: String,
@@ -231,7 +229,7 @@ pub(crate) struct FormatArgs {
 }
 
 #[derive(Args)]
-pub(crate) struct ScratchArgs {
+struct ScratchArgs {
     /// The directory for temporary files; it needs enough free space for the database
     #[arg(long, value_name = "DIRECTORY")]
     scratch_dir: Option<String>,
@@ -239,7 +237,7 @@ pub(crate) struct ScratchArgs {
 
 /// The flags of the commands that write bases.
 #[derive(Args)]
-pub(crate) struct WriterArgs {
+struct WriterArgs {
     #[command(flatten)]
     archive: ArchiveArgs,
     #[command(flatten)]
@@ -254,7 +252,7 @@ pub(crate) struct WriterArgs {
 
 /// The flags of the commands that read bases.
 #[derive(Args)]
-pub(crate) struct ReaderArgs {
+struct ReaderArgs {
     #[command(flatten)]
     archive: ArchiveArgs,
     #[command(flatten)]
@@ -264,7 +262,7 @@ pub(crate) struct ReaderArgs {
 }
 
 #[derive(Args)]
-pub(crate) struct RunArgs {
+struct RunArgs {
     /// The interval between full backups (bases); a restore starts from a base and replays the log after it
     #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = parse_duration)]
     base_interval: Duration,
@@ -298,7 +296,7 @@ pub(crate) struct RunArgs {
 }
 
 #[derive(Args)]
-pub(crate) struct RestoreArgs {
+struct RestoreArgs {
     /// The restore point: a time such as 2026-12-24T18:00:00Z, a time ago such as 90m, a revision, or index=N; by default the newest
     #[arg(long, value_name = "POINT")]
     to: Option<String>,
@@ -339,16 +337,21 @@ pub(crate) struct RestoreArgs {
     stdin_sha256: Option<String>,
 }
 
+/// The definition of the command, for completions and the reference.
+pub fn command() -> clap::Command {
+    BackupArgs::command()
+}
+
 /// Parses the arguments after `backup`.
-pub(crate) fn parse(args: Vec<String>, env: &Environment) -> Result<Command, EarlyExit> {
+pub fn parse(args: Vec<String>, env: &Environment) -> Result<Backup, EarlyExit> {
     clap_parser::parse(args, |args: BackupArgs, matches| {
-        Ok(Command::Backup(Box::new(args.into_command(matches, env)?)))
+        args.into_command(matches, env)
     })
 }
 
 impl BackupArgs {
     fn into_command(self, matches: &ArgMatches, env: &Environment) -> Result<Backup, String> {
-        let client = || Client::from_clap(matches, env);
+        let client = || client_flags::from_clap(matches, env);
         let (common_settings, task) = match self {
             Self::Run { writer, run } => {
                 let common_settings = writer.into_command()?;
@@ -580,22 +583,22 @@ fn value_or_newest(flag: &str, value: Option<String>) -> Result<String, String> 
 }
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used)]
 mod tests {
-    use super::*;
-    use crate::Error;
+    use syntax::Error;
 
-    fn parse_backup(args: &[&str], env: &[(&str, &str)]) -> Result<Command, Error> {
-        crate::tests::parse_with_env(&[&[BACKUP], args].concat(), env)
+    use super::*;
+
+    fn parse_backup(args: &[&str], env: &[(&str, &str)]) -> Result<Backup, EarlyExit> {
+        let env = env.iter().map(|&(name, value)| (name.into(), value.into()));
+        parse(args.iter().map(|&arg| arg.into()).collect(), &env.collect())
     }
 
     /// The connection settings that `cairn backup now` gets from these flags and variables.
     fn parse_client(args: &[&str], env: &[(&str, &str)]) -> Client {
         let all = [&["now", "--archive=/a"], args].concat();
-        match parse_backup(&all, env) {
-            Ok(Command::Backup(backup)) => match backup.task {
-                BackupTask::Now(client) => client,
-                task => panic!("{task:?}"),
-            },
+        match parse_backup(&all, env).unwrap().task {
+            BackupTask::Now(client) => client,
             other => panic!("{other:?}"),
         }
     }
@@ -670,7 +673,9 @@ mod tests {
             ),
         ] {
             match parse_backup(args, &[]) {
-                Err(Error::Command(text)) => assert!(text.contains(expected), "{args:?}: {text}"),
+                Err(EarlyExit::Error(Error::Command(text))) => {
+                    assert!(text.contains(expected), "{args:?}: {text}")
+                }
                 other => panic!("{args:?}: {other:?}"),
             }
         }
@@ -680,7 +685,7 @@ mod tests {
     fn help_is_printed_without_required_flags() {
         for args in [&[][..], &["--help"], &["help"], &["restore", "--help"]] {
             assert!(
-                matches!(parse_backup(args, &[]), Ok(Command::Print(_))),
+                matches!(parse_backup(args, &[]), Err(EarlyExit::Help(_))),
                 "{args:?}"
             );
         }
@@ -702,9 +707,7 @@ mod tests {
                     --keep 1h30m --keep-daily=0x10 --scratch-dir= --endpoints=a:1,b:2 --endpoints c:3 \
                     --former-encryption-key-file=x,y --former-encryption-key-file=z --insecure-transport=0 --";
         let args: Vec<&str> = line.split(' ').collect();
-        let Ok(Command::Backup(backup)) = parse_backup(&args, &[]) else {
-            panic!("{:?}", parse_backup(&args, &[]))
-        };
+        let backup = parse_backup(&args, &[]).unwrap();
         assert_eq!(backup.archive, "-a");
         // `--cluster` sets `all_members`, and `--insecure-transport=0` sets `client.secure`.
         assert!(backup.all_members && !backup.allow_unencrypted);
@@ -723,10 +726,7 @@ mod tests {
 
     #[test]
     fn shorthand_takes_attached_value() {
-        let json = parse_backup(&["list", "--archive=/a", "-wjson"], &[]).unwrap();
-        let Command::Backup(backup) = json else {
-            panic!("{json:?}")
-        };
+        let backup = parse_backup(&["list", "--archive=/a", "-wjson"], &[]).unwrap();
         assert_eq!(backup.task, BackupTask::List);
         assert!(backup.json);
     }

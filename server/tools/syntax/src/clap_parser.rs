@@ -6,19 +6,20 @@ use clap::{
     error::{ContextKind, ErrorKind},
     parser::ValueSource,
 };
+use config::{spelling::suggest, values};
 
-use crate::{Command, EarlyExit, Error, commands::take_subcommand, spelling::suggest, values};
+use crate::{EarlyExit, Error, words::take_subcommand};
 
 const HELP_TEMPLATE: &str = "{about}\n\nUsage:\n  {usage}\n\n{all-args}{after-help}";
 /// The ID of a hidden clap argument that collects the positional arguments of a command that takes none.
 const STRAY_ARGUMENTS: &str = "stray";
 
-/// Parses the arguments after the name of the command `T`. `convert` validates the parsed value and makes a [`Command`]
+/// Parses the arguments after the name of the command `T`. `convert` validates the parsed value and makes a command
 /// of it. It also gets clap's matches of the innermost sub-command, such as `now` in `backup now`.
-pub(crate) fn parse<T: Parser>(
+pub fn parse<T: Parser, C>(
     mut args: Vec<String>,
-    convert: impl FnOnce(T, &ArgMatches) -> Result<Command, String>,
-) -> Result<Command, EarlyExit> {
+    convert: impl FnOnce(T, &ArgMatches) -> Result<C, String>,
+) -> Result<C, EarlyExit> {
     let definition = T::command();
     let mut parser = with_go_syntax(definition.clone())
         .bin_name(format!("cairn {}", definition.get_name()))
@@ -56,7 +57,7 @@ pub(crate) fn parse<T: Parser>(
 }
 
 /// Whether the command line has this flag.
-pub(crate) fn is_set(matches: &ArgMatches, id: &str) -> bool {
+pub fn is_set(matches: &ArgMatches, id: &str) -> bool {
     matches.value_source(id) == Some(ValueSource::CommandLine)
 }
 
@@ -109,7 +110,7 @@ fn with_go_values(arg: Arg) -> Arg {
 fn describe_error(error: &clap::Error) -> String {
     let context = |kind| error.get(kind).map(ToString::to_string);
     match (error.kind(), context(ContextKind::InvalidArg)) {
-        // The operator recognizes a server that is too old for a flag by the words "unknown flag".
+        // The same words as in `pflags.rs`.
         (ErrorKind::UnknownArgument, Some(arg)) if arg.starts_with('-') => {
             format!(
                 "unknown flag: {arg}{}",

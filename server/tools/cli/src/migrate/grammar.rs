@@ -3,11 +3,8 @@
 use std::{ops::RangeInclusive, path::PathBuf, time::Duration};
 
 use clap::{ArgMatches, Args, Parser};
-
-use crate::{
-    Client, Command, EarlyExit, Environment, KeyPair, clap_parser, client, follow::split_endpoints,
-    values,
-};
+use config::{Client, Environment, KeyPair, split_endpoints, values};
+use syntax::{EarlyExit, clap_parser, client_flags};
 
 pub(crate) const MIGRATE: &str = "migrate";
 
@@ -74,7 +71,7 @@ pub struct Cutover {
 #[command(name = MIGRATE)]
 pub(crate) enum MigrateArgs {
     /// Report what a migration of an etcd would keep, change or refuse. It only reads
-    #[command(args = client::clap_args())]
+    #[command(args = client_flags::clap_args())]
     Check {
         #[command(flatten)]
         source: SourceArgs,
@@ -85,7 +82,7 @@ pub(crate) enum MigrateArgs {
         format: FormatArgs,
     },
     /// Show the progress and the lag of the members that run with --cairn-follow
-    #[command(args = client::clap_args())]
+    #[command(args = client_flags::clap_args())]
     Status {
         #[command(flatten)]
         followers: FollowerArgs,
@@ -93,7 +90,7 @@ pub(crate) enum MigrateArgs {
         format: FormatArgs,
     },
     /// Pause the etcd's writes, compare the data, stop the etcd, and let the followers serve
-    #[command(args = client::clap_args())]
+    #[command(args = client_flags::clap_args())]
     Cutover {
         #[command(flatten)]
         source: SourceArgs,
@@ -110,7 +107,7 @@ pub(crate) enum MigrateArgs {
         drop_v2_keys: bool,
     },
     /// Give up a cut-over that is not committed, so that the etcd accepts writes again
-    #[command(args = client::clap_args())]
+    #[command(args = client_flags::clap_args())]
     Abort {
         #[command(flatten)]
         source: SourceArgs,
@@ -121,7 +118,7 @@ pub(crate) enum MigrateArgs {
         force: bool,
     },
     /// End a Cairn cluster's writes, and save a snapshot that an etcd of the given release can run on
-    #[command(args = client::clap_args())]
+    #[command(args = client_flags::clap_args())]
     Back {
         /// The client URLs of the Cairn cluster
         #[arg(long, value_name = "ENDPOINTS")]
@@ -166,14 +163,14 @@ pub(crate) struct FormatArgs {
 }
 
 /// Parses the arguments after `migrate`.
-pub(crate) fn parse(args: Vec<String>, env: &Environment) -> Result<Command, EarlyExit> {
+pub(crate) fn parse(args: Vec<String>, env: &Environment) -> Result<Migrate, EarlyExit> {
     clap_parser::parse(args, |args: MigrateArgs, matches| {
-        Ok(Command::Migrate(Box::new(convert(args, matches, env)?)))
+        convert(args, matches, env)
     })
 }
 
 fn convert(args: MigrateArgs, matches: &ArgMatches, env: &Environment) -> Result<Migrate, String> {
-    let client = Client::from_clap(matches, env)?;
+    let client = client_flags::from_clap(matches, env)?;
     Ok(match args {
         MigrateArgs::Check {
             source,
@@ -286,18 +283,13 @@ mod tests {
     use super::*;
 
     fn parse(line: &str) -> Result<Migrate, String> {
-        let args = [MIGRATE].into_iter().chain(line.split(' '));
+        let args = line.split(' ').map(str::to_owned).collect();
         let env = [
             ("ETCDCTL_ENDPOINTS", "e:1"),
             ("ETCDCTL_USER", "root:secret"),
         ];
         let env = env.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        match crate::parse(args.map(str::to_owned), env.into_iter(), |_| {
-            unreachable!("no file")
-        }) {
-            Ok(Command::Migrate(migrate)) => Ok(*migrate),
-            other => Err(format!("{other:?}")),
-        }
+        super::parse(args, &env.into()).map_err(|exit| format!("{exit:?}"))
     }
 
     #[test]

@@ -8,13 +8,12 @@ use std::{
 
 use address::{Url, split_host_port};
 use clap::{ArgMatches, Parser};
-
-use crate::{
-    Client, Command, EarlyExit, Environment, KeyPair,
+use config::{Client, Environment, KeyPair, values::non_empty_path};
+use syntax::{
+    EarlyExit,
     clap_parser::{self, is_set},
-    client,
-    pflags::split_list,
-    values::non_empty_path,
+    client_flags,
+    pflags::{parse_duration, split_list},
 };
 
 pub(crate) const MCP: &str = "mcp";
@@ -94,7 +93,7 @@ const HTTP_FLAGS: [&str; 11] = [
 
 /// Serve claims, jobs, keys and services of a Cairn or etcd cluster to agents, over the Model Context Protocol
 #[derive(Parser)]
-#[command(name = MCP, args = client::clap_args())]
+#[command(name = MCP, args = client_flags::clap_args())]
 pub(crate) struct McpArgs {
     /// Use the store in this directory instead of --endpoints, and start it if none runs there
     #[arg(long, value_name = "DIRECTORY")]
@@ -112,7 +111,7 @@ pub(crate) struct McpArgs {
     #[arg(long, value_name = "N", default_value = "10000")]
     keep_jobs: u32,
     /// For how long it keeps them; 0 for no limit
-    #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = crate::pflags::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = parse_duration)]
     keep_jobs_for: Duration,
     /// Over stdio, a name that only this agent uses, so that a new process can recover its claims
     #[arg(long, value_name = "NAME")]
@@ -156,7 +155,7 @@ pub(crate) struct McpArgs {
 }
 
 /// Parses the arguments after `mcp`.
-pub(crate) fn parse(args: Vec<String>, env: &Environment) -> Result<Command, EarlyExit> {
+pub(crate) fn parse(args: Vec<String>, env: &Environment) -> Result<Mcp, EarlyExit> {
     clap_parser::parse(args, |args: McpArgs, matches| {
         // Without the slash, the prefixes "team" and "teamkeys/" would share keys.
         if !args.prefix.ends_with('/') {
@@ -174,8 +173,8 @@ pub(crate) fn parse(args: Vec<String>, env: &Environment) -> Result<Command, Ear
             return Err("--data-dir and --endpoints name two stores: give one of them".to_owned());
         }
 
-        Ok(Command::Mcp(Box::new(Mcp {
-            client: Client::from_clap(matches, env)?,
+        Ok(Mcp {
+            client: client_flags::from_clap(matches, env)?,
             http: parse_http(&args, matches)?,
             prefix: args.prefix,
             allow_delete: args.allow_delete,
@@ -184,7 +183,7 @@ pub(crate) fn parse(args: Vec<String>, env: &Environment) -> Result<Command, Ear
             keep_jobs_for: args.keep_jobs_for,
             data_dir: args.data_dir,
             caller_id,
-        })))
+        })
     })
 }
 
@@ -391,4 +390,47 @@ fn parse_origin(origin: String) -> Result<String, String> {
     parse().ok_or_else(|| {
         format!("--allowed-origins has {origin:?}: give origins such as https://app.example.com")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::command_line::tests::parse_args;
+
+    #[test]
+    fn public_mcp_listener_needs_tls_and_identity() {
+        let parse = |line: &str| {
+            let args: Vec<&str> = ["mcp"].into_iter().chain(line.split(' ')).collect();
+            parse_args(&args).map_err(|error| error.to_string())
+        };
+        // Loopback addresses need neither TLS nor an identity.
+        for host in ["127.0.0.2", "localhost", "[::1]", "[::ffff:127.0.0.1]"] {
+            parse(&format!("--listen-addr={host}:1")).unwrap();
+        }
+
+        // Other addresses need TLS and a client identity. `--user` is only the server's own login at the cluster.
+        let tls = "--cert-file=c --key-file=k";
+        for host in ["", "0.0.0.0", "[::]", "192.0.2.1"] {
+            let listen = format!("--listen-addr={host}:1 --allowed-hosts=h");
+            for extra in ["--user=a:b", "--require-user", tls] {
+                let error = parse(&format!("{listen} {extra}")).unwrap_err();
+                assert!(error.contains("need TLS and an identity"), "{error}");
+            }
+            // An identity without TLS is not enough either.
+            parse(&format!("{listen} --trusted-ca-file=t")).unwrap_err();
+            for identity in ["--require-user", "--trusted-ca-file=t"] {
+                parse(&format!("{listen} {tls} {identity}")).unwrap();
+            }
+        }
+
+        // Allowed hosts take no wildcard or scheme. Allowed origins need a scheme, and take no wildcard.
+        for invalid in [
+            "hosts=*",
+            "hosts=https://h",
+            "origins=*",
+            "origins=https://*.a",
+            "origins=a",
+        ] {
+            parse(&format!("--listen-addr=localhost:1 --allowed-{invalid}")).unwrap_err();
+        }
+    }
 }

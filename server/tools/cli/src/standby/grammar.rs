@@ -3,11 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::{ArgMatches, Parser};
+use config::{Client, Environment, check_site_name, parse_members};
+use syntax::{EarlyExit, clap_parser, client_flags};
 
-use crate::{
-    Client, Command, EarlyExit, Environment, check_site_name, clap_parser, client,
-    migrate::FormatArgs, server::parse_members,
-};
+use crate::migrate::grammar::FormatArgs;
 
 pub(crate) const STANDBY: &str = "standby";
 
@@ -67,26 +66,26 @@ pub enum PromotionWay {
 #[command(name = STANDBY)]
 pub(crate) enum StandbyArgs {
     /// Show the role of each endpoint, and the lag of standbys. It fails if one has a problem
-    #[command(args = client::clap_args())]
+    #[command(args = client_flags::clap_args())]
     Status {
         #[command(flatten)]
         format: FormatArgs,
     },
     /// Make the standby at --endpoints the primary, and the primary its standby. No write is lost
-    #[command(args = client::clap_args())]
+    #[command(args = client_flags::clap_args())]
     Switchover {
         #[command(flatten)]
         new_cluster: NewClusterArgs,
     },
     /// Stop the writes of the primary at --endpoints, and print the token for its successor
-    #[command(args = client::clap_args())]
+    #[command(args = client_flags::clap_args())]
     Demote {
         /// The site name of the only standby that may succeed
         #[arg(long, value_name = "SITE")]
         successor: Option<String>,
     },
     /// Make the standby at --endpoints the primary, with a token or by force
-    #[command(args = client::clap_args())]
+    #[command(args = client_flags::clap_args())]
     Promote {
         /// The token that 'cairn standby demote' has printed
         #[arg(long, value_name = "TOKEN")]
@@ -98,14 +97,14 @@ pub(crate) enum StandbyArgs {
         new_cluster: NewClusterArgs,
     },
     /// Let the demoted primary at --endpoints accept writes again, if its successor is still a standby
-    #[command(args = client::clap_args())]
+    #[command(args = client_flags::clap_args())]
     Cancel {
         /// Do not ask the successor. Give it only if you know that it was not promoted
         #[arg(long)]
         force: bool,
     },
     /// Make the superseded members at --endpoints a standby with a new copy
-    #[command(args = client::clap_args())]
+    #[command(args = client_flags::clap_args())]
     Rejoin {
         /// Delete the old data, instead of keeping it in the folder member.superseded
         #[arg(long)]
@@ -124,12 +123,12 @@ pub(crate) struct NewClusterArgs {
 }
 
 /// Parses the arguments after `standby`.
-pub(crate) fn parse(args: Vec<String>, env: &Environment) -> Result<Command, EarlyExit> {
+pub(crate) fn parse(args: Vec<String>, env: &Environment) -> Result<Standby, EarlyExit> {
     clap_parser::parse(args, |args: StandbyArgs, matches: &ArgMatches| {
-        Ok(Command::Standby(Box::new(Standby {
-            client: Client::from_clap(matches, env)?,
+        Ok(Standby {
+            client: client_flags::from_clap(matches, env)?,
             task: convert(args)?,
-        })))
+        })
     })
 }
 

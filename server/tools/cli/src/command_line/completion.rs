@@ -4,25 +4,17 @@ use std::sync::LazyLock;
 
 use clap::{Arg, ArgAction, CommandFactory, Parser};
 use clap_complete::Shell;
-
-use crate::{
-    Command, EarlyExit, Effect, Flag, Kind, admin,
-    backup::BackupArgs,
-    clap_parser,
-    commands::VERSION,
-    flags::all_flags,
-    grpc_proxy,
-    help::{CHECK_SUMMARY, CONFIG_FILE_HELP, EXPORT_SUMMARY},
-    inspect, keys,
-    mcp::McpArgs,
-    migrate::MigrateArgs,
-    offline::{CHECK, EXPORT},
+use config::{Effect, Flag, Kind, all_flags};
+use syntax::{
+    EarlyExit, clap_parser,
     pflags::{CommandSpec, GroupSpec},
-    snapshot,
-    standby::StandbyArgs,
-    tcp_gateway,
-    usage::UsageArgs,
 };
+
+use super::{
+    VERSION, admin, backup, grpc_proxy, help::CONFIG_FILE_HELP, inspect, keys, mcp::McpArgs,
+    migrate::MigrateArgs, snapshot, standby::StandbyArgs, tcp_gateway, usage::UsageArgs,
+};
+use crate::offline::{CHECK, CHECK_SUMMARY, EXPORT, EXPORT_SUMMARY};
 
 pub(crate) const COMPLETION: &str = "completion";
 
@@ -35,8 +27,8 @@ struct CompletionArgs {
     shell: Option<String>,
 }
 
-/// Parses the arguments after `completion`.
-pub(crate) fn parse(args: Vec<String>) -> Result<Command, EarlyExit> {
+/// Parses the arguments after `completion`, and returns the script.
+pub(crate) fn parse(args: Vec<String>) -> Result<String, EarlyExit> {
     clap_parser::parse(args, |args: CompletionArgs, _| {
         let shell: Shell = args
             .shell
@@ -44,9 +36,7 @@ pub(crate) fn parse(args: Vec<String>) -> Result<Command, EarlyExit> {
             .parse()?;
         let mut script = Vec::new();
         clap_complete::generate(shell, &mut COMMAND_TREE.clone(), "cairn", &mut script);
-        Ok(Command::Print(
-            String::from_utf8_lossy(&script).into_owned(),
-        ))
+        Ok(String::from_utf8_lossy(&script).into_owned())
     })
 }
 
@@ -71,7 +61,7 @@ pub(crate) static COMMAND_TREE: LazyLock<clap::Command> = LazyLock::new(|| {
         .arg(version)
         .subcommands([
             snapshot::COMMANDS.to_clap(),
-            BackupArgs::command(),
+            backup::command(),
             McpArgs::command(),
             MigrateArgs::command(),
             StandbyArgs::command(),
@@ -138,8 +128,7 @@ fn server_flag_to_clap(flag: &Flag) -> Arg {
 mod tests {
     use std::{io::Write, process::Stdio};
 
-    use super::*;
-    use crate::tests::parse_args;
+    use crate::{Command, command_line::tests::parse_args};
 
     fn script(shell: &str) -> String {
         match parse_args(&["completion", shell]) {

@@ -2,8 +2,8 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use crate::{
-    Command, EarlyExit,
+use syntax::{
+    EarlyExit,
     pflags::{CommandSpec, START, ValueType, bool_flag, duration_flag, flag, text_flag},
 };
 
@@ -65,9 +65,9 @@ pub(crate) const COMMAND: CommandSpec = CommandSpec {
 };
 
 /// Parses the arguments after `gateway`.
-pub(crate) fn parse(args: &[String]) -> Result<Command, EarlyExit> {
+pub(crate) fn parse(args: &[String]) -> Result<TcpGateway, EarlyExit> {
     let matches = COMMAND.parse_start(args)?;
-    Ok(Command::TcpGateway(TcpGateway {
+    Ok(TcpGateway {
         listen_addr: matches.text("listen-addr"),
         endpoints: matches.list("endpoints"),
         discovery_srv: matches.text("discovery-srv"),
@@ -75,23 +75,22 @@ pub(crate) fn parse(args: &[String]) -> Result<Command, EarlyExit> {
         insecure_discovery: matches.bool("insecure-discovery"),
         retry_delay: matches.duration("retry-delay"),
         trusted_ca: matches.path("trusted-ca-file"),
-    }))
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::Error;
+    use syntax::Error;
 
-    fn parse_gateway(args: &[&str]) -> Result<Command, Error> {
-        crate::tests::parse_args(&[&[GATEWAY], args].concat())
+    use super::*;
+
+    fn parse_gateway(args: &[&str]) -> Result<TcpGateway, EarlyExit> {
+        parse(&args.iter().map(|&arg| arg.into()).collect::<Vec<_>>())
     }
 
     #[test]
     fn flags_and_defaults_match_etcd() {
-        let Ok(Command::TcpGateway(gateway)) = parse_gateway(&["start"]) else {
-            panic!("no gateway")
-        };
+        let gateway = parse_gateway(&["start"]).unwrap();
         assert_eq!(gateway.endpoints, ["127.0.0.1:2379"]);
         assert_eq!(gateway.retry_delay, Duration::from_secs(60));
         assert_eq!(gateway.trusted_ca, None);
@@ -107,9 +106,7 @@ mod tests {
             "--retry-delay=1s500ms",
             "word",
         ];
-        let Ok(Command::TcpGateway(gateway)) = parse_gateway(&given) else {
-            panic!("no gateway")
-        };
+        let gateway = parse_gateway(&given).unwrap();
         assert_eq!(gateway.listen_addr, "127.0.0.1:1");
         assert_eq!(gateway.endpoints, ["a:1", "b:2", "c:3"]);
         assert!(gateway.insecure_discovery);
@@ -125,9 +122,7 @@ mod tests {
             // The first "start" is the value of the flag, and the second is the command.
             &["--endpoints", "start", "start", "--endpoints=a:1"],
         ] {
-            let Ok(Command::TcpGateway(gateway)) = parse_gateway(args) else {
-                panic!("{args:?}")
-            };
+            let gateway = parse_gateway(args).unwrap();
             assert_eq!(gateway.endpoints.last().unwrap(), "a:1", "{args:?}");
         }
     }
@@ -156,7 +151,7 @@ mod tests {
                  parsing \"x\": invalid syntax",
             ),
         ] {
-            let Err(Error::Command(message)) = parse_gateway(args) else {
+            let Err(EarlyExit::Error(Error::Command(message))) = parse_gateway(args) else {
                 panic!("{args:?} is taken")
             };
             assert!(
@@ -175,7 +170,7 @@ mod tests {
             &["--insecure-discovery", "start", "--endpoints=a:1"][..],
             &["--insecure-discovery", "start"],
         ] {
-            let Err(Error::Command(message)) = parse_gateway(args) else {
+            let Err(EarlyExit::Error(Error::Command(message))) = parse_gateway(args) else {
                 panic!("{args:?} is taken")
             };
             let expected =
@@ -188,12 +183,12 @@ mod tests {
     fn missing_start_prints_help() {
         // The command must be the first word: a `start` after another word does not count.
         for args in [&[][..], &["-h"], &["word"], &["word", "start"]] {
-            let Ok(Command::Print(text)) = parse_gateway(args) else {
+            let Err(EarlyExit::Help(text)) = parse_gateway(args) else {
                 panic!("{args:?}")
             };
             assert!(text.contains("Available Commands"), "{text}");
         }
-        let Ok(Command::Print(text)) = parse_gateway(&["start", "--help"]) else {
+        let Err(EarlyExit::Help(text)) = parse_gateway(&["start", "--help"]) else {
             panic!("no help")
         };
         assert!(text.starts_with("start the gateway\n\nUsage:\n  cairn gateway start [flags]"));
