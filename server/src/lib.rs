@@ -13,22 +13,30 @@ use cli::{
     standby, tcp_gateway, usage,
 };
 use process::{
-    allocator::{self, Allocator},
+    allocator::{self, Jemalloc},
     command::{FAILED, USAGE},
 };
 
 #[global_allocator]
-static ALLOCATOR: Allocator = Allocator;
+static ALLOCATOR: Jemalloc = Jemalloc;
 
 /// The settings that jemalloc reads at its start. With its defaults, a third of a long list's CPU is page faults.
 /// - Blocks from 1 MiB on share one arena, so a response reuses the pages of one that another thread has built.
 /// - Freed pages stay for two seconds. Without a background thread, that arena would return them at once.
-#[cfg(target_env = "gnu")]
+/// - The profiler can only be switched on here. It takes no samples before `heap::start_sampling`.
 #[allow(unsafe_code)]
 // SAFETY: jemalloc defines this symbol weakly, as a pointer to a C string.
 #[unsafe(export_name = "_rjem_malloc_conf")]
-static JEMALLOC_SETTINGS: &[u8; 95] =
-    b"oversize_threshold:1048576,dirty_decay_ms:2000,background_thread:true,max_background_threads:1\0";
+static JEMALLOC_SETTINGS: &u8 = &concat!(
+    cfg_select! {
+        target_env = "gnu" => {
+            "oversize_threshold:1048576,dirty_decay_ms:2000,background_thread:true,max_background_threads:1,"
+        }
+        _ => { "" }
+    },
+    "prof:true,prof_active:false,prof_accum:true\0"
+)
+.as_bytes()[0];
 
 /// Runs the command line, and returns the exit code.
 pub fn main() -> ExitCode {

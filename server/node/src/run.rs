@@ -8,7 +8,7 @@ use std::{process::ExitCode, sync::Arc, time::Duration};
 use anyhow::Context;
 use audit::Audit;
 use config::Config;
-use process::{allocator, files, format_error, signals::ShutdownSignals, systemd};
+use process::{files, format_error, profile::heap, signals::ShutdownSignals, systemd};
 use rustix::mm::{MlockAllFlags, mlockall};
 use serde_json::json;
 use spans::{Collector, Tracer};
@@ -58,7 +58,7 @@ pub fn start(mut config: Config) -> ExitCode {
         return report_invalid_flags(&format_error(&error), None);
     }
     if is_pprof_enabled(&config) {
-        allocator::start_sampling();
+        heap::start_sampling();
     }
 
     let outcome = masked.and_then(|()| run_in_runtime(&mut config));

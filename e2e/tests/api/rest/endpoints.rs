@@ -223,7 +223,9 @@ fn heap_profiles_are_readable_by_pprof() {
         let text = top_functions(&profile);
         assert!(text.contains(type_line) && text.contains("flat%"), "{text}");
         // The allocator's own frames must be removed from the stacks, or they would hide all other functions.
-        assert!(!text.contains("prof_backtrace"), "{text}");
+        assert!(!text.contains("_rjem_"), "{text}");
+        // The gateway has decoded 10 MB.
+        assert!(path.ends_with("heap") || text.contains("rest::"), "{text}");
     }
 
     // The text form of the heap profile is not supported.

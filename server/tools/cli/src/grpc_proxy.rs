@@ -121,6 +121,7 @@ async fn run(proxy: &GrpcProxy) -> anyhow::Result<()> {
 
     let mut http_routes = status_routes;
     if proxy.enable_pprof {
+        process::profile::heap::start_sampling();
         http_routes = http_routes.merge(listen::pprof::router());
         info!(path = "/debug/pprof", "gRPC proxy enabled pprof");
     }
