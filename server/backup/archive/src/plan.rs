@@ -1,7 +1,6 @@
 //! Plans a restore: which base (full backup) and which log objects lead to a moment. It uses only names and manifests,
 //! and does no I/O.
 
-use jiff::Timestamp;
 use proto::cairnpb::{Moment, Position};
 
 use crate::layout::{Base, LogName};
@@ -104,10 +103,7 @@ pub enum Unrestorable {
 
 /// Formats a time with its milliseconds, so that a restore accepts it and means the same moment.
 pub fn format_time(millis: i64) -> String {
-    match Timestamp::from_millisecond(millis) {
-        Ok(time) if millis != 0 => format!("{time:.3}"),
-        _ => "the beginning".to_owned(),
-    }
+    units::format_millis(millis).unwrap_or_else(|| "the beginning".to_owned())
 }
 
 /// ", at <time>" for a message; empty for 0, which stands for an unknown time.

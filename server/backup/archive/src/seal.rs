@@ -53,16 +53,13 @@ impl Key {
             ))
         };
         let read_file = || -> io::Result<String> {
-            let mut text = String::new();
+            let mut bytes = Vec::new();
             let file = fs::File::open(path)?;
-            file.take(MAX_KEY_FILE_BYTES).read_to_string(&mut text)?;
-            Ok(text)
+            file.take(MAX_KEY_FILE_BYTES).read_to_end(&mut bytes)?;
+            Ok(units::decode_text(&bytes)?.into_owned())
         };
         let text = read_file().map_err(|error| unusable(error.to_string()))?;
-        // Some editors begin a file with a byte order mark.
-        let bytes = BASE64_STANDARD
-            .decode(text.trim_start_matches('\u{feff}').trim())
-            .ok();
+        let bytes = BASE64_STANDARD.decode(text.trim()).ok();
         let bytes = bytes
             .and_then(|bytes| bytes.try_into().ok())
             .ok_or_else(|| unusable("it is not 32 bytes in base64".to_owned()))?;

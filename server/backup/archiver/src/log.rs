@@ -1,7 +1,7 @@
 //! `cairn backup log`: shows the changes of a key with user, time, old value and new value. Log entries are requests,
 //! so they are replayed to find their effect. Refused requests are shown too.
 
-use archive::{Archive, Cause, Coverage, plan};
+use archive::{Archive, Cause, Coverage};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use mvcc::EventKind;
@@ -172,11 +172,6 @@ fn txn_writes_key(txn: &TxnRequest, key: &[u8]) -> bool {
     })
 }
 
-/// Formats a time in milliseconds since 1970. Returns `None` for 0, which stands for an unknown time.
-fn format_time(millis: i64) -> Option<String> {
-    (millis != 0).then(|| plan::format_time(millis))
-}
-
 /// Quotes and escapes a value for text output, and truncates a long one.
 fn format_value(value: &[u8]) -> String {
     let text: String = String::from_utf8_lossy(value).escape_debug().collect();
@@ -188,7 +183,8 @@ fn format_value(value: &[u8]) -> String {
 
 impl Change {
     fn to_text(&self) -> String {
-        let time = format_time(self.time).unwrap_or_else(|| "at an unknown time".to_owned());
+        let time =
+            units::format_millis(self.time).unwrap_or_else(|| "at an unknown time".to_owned());
         let user = match self.user.as_str() {
             "" => String::new(),
             user => format!(" by {user}"),
@@ -232,8 +228,7 @@ impl Change {
     fn to_json(&self) -> Value {
         let encode =
             |value: &Option<Bytes>| value.as_ref().map(|value| BASE64_STANDARD.encode(value));
-        let mut object =
-            json!({ "time": format_time(self.time), "index": self.index, "user": self.user });
+        let mut object = json!({ "time": units::format_millis(self.time), "index": self.index, "user": self.user });
         let details = match &self.kind {
             ChangeKind::Put {
                 old_value,

@@ -23,10 +23,7 @@ pub(super) async fn with_progress<T>(
     }
 }
 
-/// Formats a size in kB or MB.
-pub(super) fn format_size(bytes: u64) -> String {
-    match bytes {
-        ..1_000_000 => format!("{} kB", bytes.div_ceil(1000)),
-        _ => format!("{:.1} MB", bytes as f64 / 1e6),
-    }
+/// Formats a size in powers of 1000.
+pub(super) fn format_size(bytes: u64) -> bytesize::Display {
+    bytesize::ByteSize(bytes).display().si()
 }

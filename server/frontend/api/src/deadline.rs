@@ -1,32 +1,14 @@
 //! The deadline that a client sends with a call.
 
-use std::{pin::Pin, time::Duration};
+use std::pin::Pin;
 
+pub(crate) use rest::{TIMEOUT_HEADER, parse_timeout};
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
-
-/// The header with the client's timeout.
-pub(crate) const TIMEOUT_HEADER: &str = "grpc-timeout";
 
 /// Converts a `grpc-timeout` value to a deadline.
 pub(crate) fn from_timeout_header(timeout: &[u8]) -> Option<Instant> {
     Instant::now().checked_add(parse_timeout(timeout)?)
-}
-
-/// Parses a `grpc-timeout` value, which is digits followed by a unit.
-pub(crate) fn parse_timeout(timeout: &[u8]) -> Option<Duration> {
-    let (unit, number) = timeout.split_last()?;
-    let number: u64 = str::from_utf8(number).ok()?.parse().ok()?;
-    let duration = match unit {
-        b'H' => Duration::from_secs(number.saturating_mul(3600)),
-        b'M' => Duration::from_secs(number.saturating_mul(60)),
-        b'S' => Duration::from_secs(number),
-        b'm' => Duration::from_millis(number),
-        b'u' => Duration::from_micros(number),
-        b'n' => Duration::from_nanos(number),
-        _ => return None,
-    };
-    Some(duration)
 }
 
 /// Waits for a call until its deadline. A write that is already in the raft log is still applied after the deadline.

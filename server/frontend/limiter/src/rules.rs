@@ -113,11 +113,9 @@ impl Rules {
     /// # Errors
     /// The file is invalid. The error says where the problem is, and how to fix it.
     pub fn parse(bytes: &[u8]) -> Result<Self, Error> {
-        let text = str::from_utf8(bytes)
-            .map_err(|_| Error("it is not UTF-8: save it in that encoding".into()))?;
-        let invalid = |problem: String| Error(problem + &units::no_break_space_hint(text));
-        // Skip a byte order mark.
-        let rules: Option<Self> = serde_saphyr::from_str(text.trim_start_matches('\u{feff}'))
+        let text = units::decode_text(bytes).map_err(|error| Error(error.to_string()))?;
+        let invalid = |problem: String| Error(problem + &units::no_break_space_hint(&text));
+        let rules: Option<Self> = serde_saphyr::from_str(&text)
             .map_err(|error| invalid(error.without_snippet().to_string()))?;
         let rules = rules.unwrap_or_default();
         rules.check().map_err(invalid)?;

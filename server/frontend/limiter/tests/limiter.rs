@@ -147,8 +147,8 @@ fn invalid_file_is_refused_with_location() {
         assert!(error.contains(expected_text), "{text}: {error}");
     }
 
-    let utf16 = Rules::parse(b"\xff\xfec\0").unwrap_err();
-    assert!(utf16.to_string().contains("UTF-8"));
+    let latin1 = Rules::parse(b"# \xe4").unwrap_err();
+    assert!(latin1.to_string().contains("UTF-8"));
 }
 
 #[test]

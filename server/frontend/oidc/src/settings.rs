@@ -81,8 +81,8 @@ pub(crate) enum KeySource {
 
 /// Parses and validates the file of issuers, which is YAML or JSON.
 pub(crate) fn parse(bytes: &[u8]) -> Result<Vec<Issuer>, String> {
-    let text = str::from_utf8(bytes).map_err(|_| "it is not UTF-8")?;
-    parse_text(text).map_err(|problem| problem + &units::no_break_space_hint(text))
+    let text = units::decode_text(bytes).map_err(|error| error.to_string())?;
+    parse_text(&text).map_err(|problem| problem + &units::no_break_space_hint(&text))
 }
 
 fn parse_text(text: &str) -> Result<Vec<Issuer>, String> {

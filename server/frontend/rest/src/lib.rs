@@ -55,7 +55,7 @@ use requests::{Requests, Values};
 use response::StreamedResponse;
 
 pub use error::Error;
-pub use metadata::Forwarded;
+pub use metadata::{Forwarded, TIMEOUT_HEADER, parse_timeout};
 pub use paths::PATHS;
 
 /// The timeout for receiving the whole body of a request that is not a stream.

@@ -40,7 +40,8 @@ const FORWARDED_HEADERS: &[HeaderName] = &[
 ];
 /// Names that gRPC reserves.
 const RESERVED: &[&str] = &["content-type", "te", "user-agent", "connection", "host"];
-const TIMEOUT_HEADER: &str = "grpc-timeout";
+/// The header with the timeout of a gRPC call.
+pub const TIMEOUT_HEADER: &str = "grpc-timeout";
 
 /// The extensions of the original HTTP request, attached to the gateway's gRPC call so that services can see where it
 /// came from. They are wrapped, so that the client certificate among them does not authenticate a user.
@@ -62,7 +63,10 @@ impl Metadata {
     /// The timeout header is invalid.
     pub fn from_headers(headers: &HeaderMap) -> Result<Self, Status> {
         let call_timeout = match headers.get(TIMEOUT_HEADER) {
-            Some(text) => Some(parse_timeout(text)?),
+            Some(text) => Some(parse_timeout(text.as_bytes()).ok_or_else(|| {
+                let text = text.to_str().unwrap_or_default();
+                Status::invalid_argument(format!("invalid grpc-timeout: {text}"))
+            })?),
             None => None,
         };
         let mut metadata = HeaderMap::new();
@@ -120,23 +124,19 @@ fn is_reserved_by_grpc(name: &str) -> bool {
     name.starts_with("grpc-") || RESERVED.contains(&name)
 }
 
-/// Parses a gRPC timeout: a number, and one letter for the unit.
-fn parse_timeout(text: &HeaderValue) -> Result<Duration, Status> {
-    let text = text.to_str().unwrap_or_default();
-    let invalid = || Status::invalid_argument(format!("invalid grpc-timeout: {text}"));
-    let (unit_start, unit) = text.char_indices().next_back().ok_or_else(invalid)?;
-    let number: u64 = text[..unit_start].parse().map_err(|_| invalid())?;
-    let seconds = |unit_seconds: u64| number.checked_mul(unit_seconds).map(Duration::from_secs);
-    let duration = match unit {
-        'H' => seconds(3600),
-        'M' => seconds(60),
-        'S' => seconds(1),
-        'm' => Some(Duration::from_millis(number)),
-        'u' => Some(Duration::from_micros(number)),
-        'n' => Some(Duration::from_nanos(number)),
+/// Parses a value of [`TIMEOUT_HEADER`]: a number, and one letter for the unit.
+pub fn parse_timeout(timeout: &[u8]) -> Option<Duration> {
+    let (unit, number) = timeout.split_last()?;
+    let number: u64 = str::from_utf8(number).ok()?.parse().ok()?;
+    match unit {
+        b'H' => number.checked_mul(3600).map(Duration::from_secs),
+        b'M' => number.checked_mul(60).map(Duration::from_secs),
+        b'S' => Some(Duration::from_secs(number)),
+        b'm' => Some(Duration::from_millis(number)),
+        b'u' => Some(Duration::from_micros(number)),
+        b'n' => Some(Duration::from_nanos(number)),
         _ => None,
-    };
-    duration.ok_or_else(invalid)
+    }
 }
 
 #[cfg(test)]
@@ -192,8 +192,7 @@ mod tests {
             ("99999999999999999999S", None),
             ("9999999999999999999H", None),
         ] {
-            let parsed = parse_timeout(&HeaderValue::from_str(text).unwrap());
-            assert_eq!(parsed.ok(), expected, "{text}");
+            assert_eq!(parse_timeout(text.as_bytes()), expected, "{text}");
         }
     }
 }

@@ -28,11 +28,8 @@ pub fn with_password(follow: &Follow, flag: &str) -> anyhow::Result<config::Clie
             .with_context(|| format!("{flag}-password-file={} does not exist", path.display()))?;
         settings.credentials = Some(Credentials::Password {
             name: follow.user.clone(),
-            // Editors and `echo` end a file with a line break, and some editors begin it with a byte order mark.
-            password: password
-                .trim_start_matches('\u{feff}')
-                .trim_end_matches(['\r', '\n'])
-                .to_owned(),
+            // Editors and `echo` end a file with a line break.
+            password: password.trim_end_matches(['\r', '\n']).to_owned(),
         });
     }
     Ok(settings)

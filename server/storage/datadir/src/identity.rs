@@ -35,5 +35,7 @@ pub fn read_small_file(path: &Path) -> anyhow::Result<Option<String>> {
         }
         Ok(_) => {}
     }
-    fs::read_to_string(path).map(Some).with_context(context)
+    let bytes = fs::read(path).with_context(context)?;
+    let text = units::decode_text(&bytes).with_context(context)?;
+    Ok(Some(text.into_owned()))
 }

@@ -40,7 +40,7 @@ pub(crate) fn parse(
     bytes: &[u8],
     warnings: &mut Vec<String>,
 ) -> Result<BTreeMap<&'static str, String>, Error> {
-    let space_hint = units::no_break_space_hint(&yaml::decode(bytes).unwrap_or_default());
+    let space_hint = units::no_break_space_hint(&units::decode_text(bytes).unwrap_or_default());
     let invalid =
         |problem: String| Error::Invalid(format!("the config file {path}: {problem}{space_hint}"));
     let entries = match yaml::parse(bytes).map_err(invalid)? {

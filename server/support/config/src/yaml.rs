@@ -106,46 +106,6 @@ impl fmt::Display for Node {
     }
 }
 
-/// Decodes a file. PowerShell writes UTF-16, and editors on Windows add a byte order mark to UTF-8.
-pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
-    let decode_utf16 = |bytes: &[u8], read_code_unit: fn([u8; 2]) -> u16| {
-        let (units, rest) = bytes.as_chunks::<2>();
-        let text: Result<String, _> =
-            char::decode_utf16(units.iter().copied().map(read_code_unit)).collect();
-        match text {
-            Ok(text) if rest.is_empty() => Ok(text),
-            _ => Err("it begins as UTF-16 but is not valid UTF-16: save it as UTF-8".to_owned()),
-        }
-    };
-    // The byte order marks of UTF-16.
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => return decode_utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => return decode_utf16(rest, u16::from_be_bytes),
-        _ => {}
-    }
-
-    let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
-    let line_number_at = |offset: usize| {
-        1 + bytes[..offset]
-            .iter()
-            .filter(|&&byte| byte == b'\n')
-            .count()
-    };
-    if let Some(offset) = bytes.iter().position(|&byte| byte == 0) {
-        return Err(format!(
-            "line {} has a zero byte, as UTF-16 without a byte order mark has: save it as UTF-8",
-            line_number_at(offset)
-        ));
-    }
-    match std::str::from_utf8(bytes) {
-        Ok(text) => Ok(text.to_owned()),
-        Err(error) => Err(format!(
-            "line {} has a byte that is not UTF-8: save it as UTF-8",
-            line_number_at(error.valid_up_to())
-        )),
-    }
-}
-
 /// A list or mapping that is still being parsed.
 struct OpenCollection {
     node: Node,
@@ -160,7 +120,7 @@ struct OpenCollection {
 /// # Errors
 /// The problem, and where it is.
 pub(crate) fn parse(bytes: &[u8]) -> Result<Option<Node>, String> {
-    let text = decode(bytes)?;
+    let text = units::decode_text(bytes).map_err(|error| error.to_string())?;
     let options = options! { emit_comments: false };
     let mut open_collections: Vec<OpenCollection> = Vec::new();
     let mut anchors: HashMap<usize, Node> = HashMap::new();
@@ -299,8 +259,9 @@ mod tests {
                 &b"a: 1\nb: \xe4\n"[..],
                 "line 2 has a byte that is not UTF-8",
             ),
-            (b"a\0:\0", "line 1 has a zero byte"),
-            (b"\xff\xfea", "it begins as UTF-16"),
+            (b"a\0:\0", "line 1"),
+            (b"a: 1\n\0\0b: 2", "line 2"),
+            (b"\xff\xfea", "save it as UTF-8"),
             (b"a: [", "line 1"),
             (b"a: b: c", "line 1"),
             (b"? [x]\n: y", "a list cannot be a key"),

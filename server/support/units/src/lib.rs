@@ -1,15 +1,39 @@
-//! Reads times, durations and sizes as people write them, and as Cairn prints them.
+//! Reads text, times, durations and sizes as people write them, and as Cairn prints them.
 //!
-//! Owns: their syntax in flags, files and forms, and the hint at a space that only looks like one.
+//! Owns: the encoding of their files, their syntax in flags, files and forms, and the hint at a space that only looks
+//! like one.
 //!
 //! Must never know: a clock, or what a value is used for.
 //!
 //! Start reading at [`parse_time`].
 
-use std::time::Duration;
+use std::{borrow::Cow, io, time::Duration};
 
 use bytesize::ByteSize;
 use jiff::{Span, SpanRelativeTo, Timestamp};
+
+/// Decodes a file that a person has saved: UTF-8, or what its byte order mark says, as Windows' programs write one.
+///
+/// # Errors
+/// Some bytes are not text. A replacement for them would change a password or a prefix unnoticed.
+pub fn decode_text(bytes: &[u8]) -> io::Result<Cow<'_, str>> {
+    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(bytes);
+    if !is_malformed {
+        return Ok(text);
+    }
+    let lines = text.lines();
+    let line = 1 + lines
+        .take_while(|line| !line.contains(char::REPLACEMENT_CHARACTER))
+        .count();
+    let problem = format!("line {line} has a byte that is not UTF-8: save it as UTF-8");
+    Err(io::Error::new(io::ErrorKind::InvalidData, problem))
+}
+
+/// Formats milliseconds since 1970 so that [`parse_time`] reads the same moment. `None` for 0, an unknown time.
+pub fn format_millis(millis: i64) -> Option<String> {
+    let time = Timestamp::from_millisecond(millis).ok()?;
+    (millis != 0).then(|| format!("{time:.3}"))
+}
 
 /// Reads a time with its zone, a Unix time after `@`, or a duration before `now`. Without a zone, a time could be off by hours.
 pub fn parse_time(text: &str, now: Timestamp) -> Option<Timestamp> {
@@ -114,6 +138,25 @@ pub fn no_break_space_hint(file: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn text_is_decoded_or_refused() {
+        for file in [
+            &b"a\n\xc3\xa4"[..],
+            b"\xef\xbb\xbfa\n\xc3\xa4",
+            b"\xff\xfea\0\n\0\xe4\0",
+            b"\xfe\xff\0a\0\n\0\xe4",
+        ] {
+            assert_eq!(decode_text(file).ok().as_deref(), Some("a\nä"), "{file:?}");
+        }
+        for file in [&b"a\n\xe4"[..], b"\xff\xfea\0\n\0\xe4"] {
+            let refusal = decode_text(file).map_err(|error| error.to_string());
+            assert!(
+                refusal.is_err_and(|text| text.starts_with("line 2 ")),
+                "{file:?}"
+            );
+        }
+    }
 
     #[test]
     fn times_need_a_zone_or_an_age() {

@@ -43,7 +43,7 @@ impl Profile {
             let path = path
                 .strip_prefix("~/")
                 .map_or_else(|| path.clone(), |rest| format!("{home}/{rest}"));
-            match fs::read_to_string(&path) {
+            match fs::read(&path).and_then(|bytes| Ok(units::decode_text(&bytes)?.into_owned())) {
                 Ok(text) => is_found |= profile.add_file(&text, is_config),
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 // A service often may not enter the home folder.
@@ -107,7 +107,7 @@ fn read_section(text: &str, kind: Option<&str>, wanted: &str) -> Option<Settings
     let (mut is_found, mut is_inside) = (false, false);
     // A setting without a value, with its indentation. Lines that are indented further belong to it.
     let mut parent: Option<(&str, usize)> = None;
-    for line in text.trim_start_matches('\u{feff}').lines() {
+    for line in text.lines() {
         let indentation = line.len() - line.trim_start().len();
         let line = line.trim();
         if let Some((section, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn only_the_named_profile_is_read() {
-        let config = "\u{feff}[default]\r\nregion=a\r\n[work]\nregion = ignored\n[sso-session work]\nregion = ignored\n\
+        let config = "[default]\r\nregion=a\r\n[work]\nregion = ignored\n[sso-session work]\nregion = ignored\n\
                       [ profile \"work\" ] ; mine\n# region = comment\ns3 =\n  addressing_style = virtual\n  region = nested\n\
                       Region = eu-west-1\ncredential_process = get --key=a=b\n[profile other]\nregion = c\n";
         let read = |name: &str, text: &str, is_config| {

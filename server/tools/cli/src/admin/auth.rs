@@ -180,16 +180,10 @@ fn read_password(session: &Session<'_>, name: &str) -> Result<String> {
     let password = if asks {
         rpassword::prompt_password(format!("Password of {name}: "))?
     } else {
-        let line = io::stdin()
-            .lock()
-            .take(MAX_PASSWORD_BYTES)
-            .lines()
-            .next()
-            .transpose()?;
-        line.unwrap_or_default()
-            .trim_start_matches('\u{feff}')
-            .trim()
-            .to_owned()
+        let mut line = Vec::new();
+        let mut input = io::stdin().lock().take(MAX_PASSWORD_BYTES);
+        input.read_until(b'\n', &mut line)?;
+        units::decode_text(&line)?.trim().to_owned()
     };
 
     if password.is_empty() {

@@ -3,6 +3,7 @@
 use std::io::{self, BufRead, Read};
 
 use bytes::Bytes;
+use encoding_rs::Encoding;
 use process::command::CommandError;
 use proto::etcdserverpb::{
     Compare, RequestOp, TxnRequest,
@@ -103,11 +104,9 @@ fn read_list<T>(
                 "EOF: end each of the three lists with an empty line",
             ));
         }
-        match line
-            .strip_prefix("\u{feff}".as_bytes())
-            .unwrap_or(&line)
-            .trim_ascii()
-        {
+        // Keys and values are bytes, so the line is not decoded.
+        let mark_bytes = Encoding::for_bom(&line).map_or(0, |(_, length)| length);
+        match line[mark_bytes..].trim_ascii() {
             [] => return Ok(items),
             line => items.push(parse(line)?),
         }
