@@ -49,6 +49,9 @@ pub const FAMILIES: &[(&str, Meaning)] = &[
         Differs("1 while the alarm is active; etcd counts how often it was raised"),
     ),
     ("etcd_debugging_server_lease_expired_total", Same),
+    ("etcd_debugging_store_expires_total", Same),
+    ("etcd_debugging_store_watch_requests_total", Same),
+    ("etcd_debugging_store_watchers", Same),
     (
         "etcd_disk_backend_commit_duration_seconds",
         Differs("engine writes of batches, including RocksDB's write stalls, and awaited flushes"),
@@ -66,6 +69,11 @@ pub const FAMILIES: &[(&str, Meaning)] = &[
     ("etcd_disk_wal_fsync_duration_seconds", Same),
     ("etcd_disk_wal_write_bytes_total", Same),
     ("etcd_disk_wal_write_duration_seconds", Same),
+    ("etcd_grpc_proxy_cache_hits_total", Same),
+    ("etcd_grpc_proxy_cache_keys_total", Same),
+    ("etcd_grpc_proxy_cache_misses_total", Same),
+    ("etcd_grpc_proxy_events_coalescing_total", Same),
+    ("etcd_grpc_proxy_watchers_coalescing_total", Same),
     (
         "etcd_mvcc_db_open_read_transactions",
         Differs("open engine snapshots, including that of the published state"),
@@ -119,6 +127,7 @@ pub const FAMILIES: &[(&str, Meaning)] = &[
     ),
     ("etcd_server_client_requests_total", Same),
     ("etcd_server_feature_enabled", Same),
+    ("etcd_server_go_version", Differs("the version is `none`")),
     ("etcd_server_has_leader", Same),
     ("etcd_server_health_failures", Same),
     ("etcd_server_health_success", Same),
@@ -149,6 +158,7 @@ pub const FAMILIES: &[(&str, Meaning)] = &[
     ("etcd_server_version", Same),
     ("etcd_snap_db_fsync_duration_seconds", Same),
     ("etcd_snap_db_save_total_duration_seconds", Same),
+    ("go_info", Differs("the version is `none`")),
     ("grpc_server_handled_total", Same),
     ("grpc_server_handling_seconds", Same),
     (
@@ -174,18 +184,12 @@ pub const FAMILIES: &[(&str, Meaning)] = &[
     ("process_virtual_memory_max_bytes", Same),
 ];
 
-/// Name prefixes of the families that Cairn does not have, with the reason.
+/// Name prefixes of the families that Cairn does not have, unless [`FAMILIES`] names them, with the reason.
 pub const MISSING: &[(&str, &str)] = &[
-    ("go_", "there is no Go runtime"),
+    ("go_", "there is no Go runtime; only `go_info` is exported"),
     ("promhttp_", "they belong to Go's metrics library"),
-    (
-        "etcd_grpc_proxy_",
-        "`cairn grpc-proxy start` serves them under `/proxy/metrics`",
-    ),
-    (
-        "etcd_debugging_store_",
-        "there is no v2 store; always 0 in etcd",
-    ),
+    ("etcd_debugging_store_reads_", "there is no v2 store"),
+    ("etcd_debugging_store_writes_", "there is no v2 store"),
     (
         "etcd_debugging_disk_backend_commit_rebalance_",
         "there are no bbolt pages to merge",
@@ -204,5 +208,4 @@ pub const MISSING: &[(&str, &str)] = &[
         "etcd_debugging_server_watch_send_loop_",
         "there is no such loop: streams take encoded responses from the hub",
     ),
-    ("etcd_server_go_version", "there is no Go runtime"),
 ];

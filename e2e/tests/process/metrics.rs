@@ -50,6 +50,9 @@ const FAMILIES_WITH_EQUAL_VALUES: &[&str] = &[
     "etcd_debugging_mvcc_total_put_size_in_bytes",
     "etcd_debugging_mvcc_watch_stream_total",
     "etcd_debugging_mvcc_watcher_total",
+    "etcd_debugging_store_expires_total",
+    "etcd_debugging_store_watch_requests_total",
+    "etcd_debugging_store_watchers",
     "etcd_mvcc_delete_total",
     "etcd_mvcc_put_total",
     "etcd_mvcc_txn_total",
@@ -106,6 +109,14 @@ struct Family {
 }
 
 impl Family {
+    /// Whether the family only names a version, or has stayed at 0. A histogram may wait for a rare event, and the
+    /// figures of Go's runtime depend on its garbage collector.
+    fn is_constant(&self, name: &str) -> bool {
+        let names_version = self.values.keys().any(|labels| labels.contains("version="));
+        let is_zero = self.values.values().all(|value| *value == 0.0);
+        names_version || (is_zero && self.kind != "histogram" && !name.starts_with("go_"))
+    }
+
     /// The family's label names, and the bound of each histogram bucket as `le="…"`.
     fn labels_and_buckets(&self) -> BTreeSet<String> {
         let mut labels_and_buckets = BTreeSet::new();
@@ -437,12 +448,15 @@ async fn families_and_counts_match_etcd() {
 
     let mut mismatches = Vec::new();
     let mut compared = 0;
-    let is_listed_as_missing =
-        |name: &str| MISSING.iter().any(|(prefix, _)| name.starts_with(prefix));
+    let is_listed_as_missing = |name: &str| {
+        MISSING.iter().any(|(prefix, _)| name.starts_with(prefix))
+            && !FAMILIES.iter().any(|(known, _)| *known == name)
+    };
     // Each of etcd's families must exist in Cairn with the same type and labels, unless it is listed as missing.
+    // No reason excuses a constant.
     for (name, etcd_family) in &etcd_families {
         let Some(cairn_family) = cairn_families.get(name) else {
-            if !is_listed_as_missing(name) {
+            if !is_listed_as_missing(name) || etcd_family.is_constant(name) {
                 mismatches.push(format!("{name} is missing"));
             }
             continue;
@@ -451,9 +465,6 @@ async fn families_and_counts_match_etcd() {
 
         if !FAMILIES.iter().any(|(known, _)| known == name) {
             mismatches.push(format!("{name} is not in the table of what there is"));
-        }
-        if is_listed_as_missing(name) {
-            mismatches.push(format!("{name} is there, and in the table of what is not"));
         }
         if cairn_family.kind != etcd_family.kind {
             mismatches.push(format!(
@@ -521,7 +532,7 @@ async fn families_and_counts_match_etcd() {
     // Each family that is listed as missing must exist in etcd.
     for (prefix, _) in MISSING {
         let etcd_exports_it = etcd_families.keys().any(|name| name.starts_with(prefix));
-        if !etcd_exports_it && *prefix != "etcd_server_go_version" {
+        if !etcd_exports_it {
             mismatches.push(format!("etcd has no {prefix} either: its row can go"));
         }
     }

@@ -4,6 +4,7 @@
 //! `counters.rs` has those atomics, `snapshots.rs` the metrics of snapshots and peer probes, and `tls.rs` those of TLS.
 //! `e2e/tests/process/metrics.rs` lists the etcd metrics that are missing, with reasons.
 
+mod constants;
 mod counters;
 mod interceptor;
 mod snapshots;
@@ -32,6 +33,7 @@ pub(crate) fn metrics(shared: &Shared) -> String {
     write_disk_metrics(shared, &mut text);
     write_duration_metrics(&shared.counters, &mut text);
     write_info_metrics(shared, &published, &mut text);
+    constants::write(&mut text);
     write_network_metrics(shared, &published, &mut text);
     snapshots::write(&shared.counters.snapshots, &mut text);
     write_cairn_metrics(shared, &mut text);
