@@ -37,7 +37,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const FRESH_VERDICT_TICKS: u32 = 5;
 /// The name of the ballast file, in the folder `member`.
 const BALLAST: &str = "ballast";
-/// Before 0.2.9, a member raised the alarm under its own ID, and kept this file beside the ballast meanwhile.
+/// In stored data, this file beside the ballast says that the alarm for low space is raised under the member's own ID.
 const OLD_ALARM_MARKER: &str = "low-water";
 /// Lower bounds of the low-water mark and the ballast. The engine's small files need space too.
 const MIN_LOW_BYTES: u64 = 16 << 20;

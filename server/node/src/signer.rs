@@ -179,7 +179,7 @@ impl Signer {
     }
 }
 
-/// The fingerprint of the password in a verified token. Those of etcd, and of Cairn before 0.2.9, have none.
+/// The fingerprint of the password in a verified token. etcd's tokens have none.
 pub(crate) fn password_claim(token: &str) -> Option<String> {
     Some(
         Token::parse(token)

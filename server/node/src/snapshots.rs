@@ -79,7 +79,7 @@ pub(crate) struct Snapshots {
     /// Allows one incoming snapshot at a time.
     receiving: Semaphore,
     client_permits: Arc<Semaphore>,
-    /// Members that neither send nor take engine files: an etcd, or an earlier version of Cairn.
+    /// Members that neither send nor take engine files: an etcd, or a Cairn with another engine format.
     members_without_engine_files: Mutex<HashSet<u64>>,
     room: Mutex<Option<SnapshotRoom>>,
 }

@@ -108,7 +108,7 @@ async fn confirm(
     })
 }
 
-/// In a rolling upgrade each member adds an ID to the history, and a standby may know only the last one.
+/// A member whose stored state lacks the history's ID adds another one, and a standby may know only that.
 async fn record_new_ids(
     archive: &Archive,
     answers: &[(Member, SiteStatus)],

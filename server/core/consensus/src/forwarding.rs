@@ -4,7 +4,7 @@
 //! ignores: `term` must be empty in a proposal. Any member but the leader of that term returns the proposal to its
 //! sender. Only the sender knows whether a client still waits, and proposes it again then.
 //!
-//! The proposals of etcd and of Cairn before 0.2.9 have no term, and cannot be returned. Nor can membership changes.
+//! The proposals of etcd have no term, and cannot be returned. Nor can membership changes.
 //! They are treated as etcd treats them, except that a leader that hands over keeps them for its successor.
 
 use std::collections::VecDeque;

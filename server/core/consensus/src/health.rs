@@ -134,7 +134,7 @@ pub struct Report {
 pub enum Answer {
     /// Its report.
     Report(Report),
-    /// It runs, but is etcd or an earlier Cairn.
+    /// It runs, but is etcd.
     NoReport,
     /// Its process is gone.
     Down,

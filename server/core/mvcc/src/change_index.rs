@@ -6,8 +6,8 @@
 //! The newest changes are in memory, as the *tail*. A full tail becomes a *chunk*: three rows of
 //! [`Family::ChangeIndex`], one of each [`RowKind`]. Opening a store reads the tail again from `key` and `hist`.
 //!
-//! Older releases ignore the family, and do not extend it. If one of them has written more than a tail, the index begins
-//! again at the current revision, and readers use `key` and `hist` for earlier ones.
+//! A stored index may be missing, or end more than a tail before the store's revision. The index then begins again at
+//! the current revision, and readers use `key` and `hist` for earlier ones.
 
 use std::ops::ControlFlow;
 

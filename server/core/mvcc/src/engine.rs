@@ -19,7 +19,7 @@ pub enum Family {
     /// User key + revision of a change → the revision that it superseded. Named `hist` on disk and in messages.
     History,
     /// Revision → the keys that changed up to it, without values. See `change_index.rs`. Named `default` on disk: every
-    /// RocksDB has a family of that name, so releases from before the index still open the files.
+    /// RocksDB has a family of that name, so files that were stored without the index open too.
     ChangeIndex,
     /// First key of a group of adjacent keys → how many keys the group has. See `counts.rs`.
     Count,

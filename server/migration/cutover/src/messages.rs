@@ -129,7 +129,6 @@ pub struct Status {
     /// `None` until the follower has reached the source.
     pub clusters: Option<Clusters>,
     /// Client URLs of the source's members, as of the last attempt. Flags may name only some, and all must stop.
-    #[serde(default)]
     pub source_urls: Vec<String>,
     /// What the follower is doing.
     pub activity: Activity,
@@ -144,15 +143,12 @@ pub struct Status {
     /// Whether it has compared hashes for that attempt.
     pub is_prepared: bool,
     /// Whether it was asked to pause the source in that attempt.
-    #[serde(default)]
     pub is_pausing: bool,
     /// The names in the certificates of the source. Only a follower under the operator reads them.
-    #[serde(default)]
     pub certificate_names: BTreeSet<String>,
     /// Whether the source has authentication. Only a follower under the operator reads that.
     pub has_auth: Option<bool>,
     /// Whether the source had a fence of this migration when it last answered.
-    #[serde(default)]
     pub is_fenced: bool,
     /// The final state of the source in that attempt, once the copy equals it.
     pub verified: Option<Contents>,

@@ -356,7 +356,7 @@ impl Members {
         match response.await {
             Ok(response) => Ok(response.into_inner()),
             Err(status) if status.code() == Code::Unimplemented => {
-                bail!("{endpoint} does not count usage: it is an etcd, a proxy, or an older Cairn")
+                bail!("{endpoint} does not count usage: it is an etcd or a proxy")
             }
             Err(status) => bail!("{}", describe_status(member, &status)),
         }

@@ -105,9 +105,9 @@ impl Members {
 
 fn explain_unimplemented(status: Status) -> Status {
     match status.code() {
-        Code::Unimplemented => Status::unimplemented(
-            "it knows no standby: it is an etcd, a proxy, or a Cairn before 0.2.2",
-        ),
+        Code::Unimplemented => {
+            Status::unimplemented("it knows no standby: it is an etcd or a proxy")
+        }
         _ => status,
     }
 }

@@ -38,10 +38,10 @@ const NO_BODY: Vec<u8> = Vec::new();
 
 pub(crate) const CLUSTER_ID_HEADER: &str = "x-etcd-cluster-id";
 /// The header with the format of engine files. In a probe response it is the format that a member accepts; in a
-/// snapshot it is the format of the body. etcd and earlier versions of Cairn ignore it and do not send it.
+/// snapshot it is the format of the body. etcd ignores it and does not send it.
 pub(crate) const ENGINE_FORMAT_HEADER: &str = "cairn-engine-format";
 
-/// The header of a probe response with the member's health. etcd and earlier versions of Cairn do not send it.
+/// The header of a probe response with the member's health. etcd does not send it.
 pub(crate) const HEALTH_HEADER: &str = "cairn-health";
 
 /// Why a request got no response.
@@ -96,7 +96,7 @@ pub struct Probe {
     pub took: Duration,
     /// The member's wall clock, in RFC 3339 format.
     pub now: String,
-    /// The format of engine files that the member accepts as a snapshot; `None` for etcd and earlier versions of Cairn.
+    /// The format of engine files that the member accepts as a snapshot; `None` for etcd.
     pub engine_format: Option<u32>,
     /// The report on its health, if it is a Cairn.
     pub health: Option<String>,

@@ -352,7 +352,7 @@ fn old_page_does_not_read_the_values_between_its_versions() {
     assert!(cost.bytes < 2 * LARGE_BYTES, "{cost:?}");
 }
 
-/// An older release leaves no index of changes, so the count of the first page needs the history of the whole range.
+/// Without an index of changes, the count of the first page needs the history of the whole range.
 #[test]
 fn later_pages_of_an_old_list_read_only_their_own_history() {
     const KEYS: usize = 5000;

@@ -22,8 +22,8 @@ use crate::{
 };
 
 /// The folder of checkpoints, beside the databases. Those are named by a raft index in hex, and a start removes the
-/// unused ones. This name looks like an index that no log reaches, so even older Cairn versions remove it after a
-/// crash.
+/// unused ones. This name looks like an index that no log reaches, so a start after a crash removes it
+/// too.
 const CHECKPOINTS: &str = "8000000000000000";
 const CURRENT: &str = "CURRENT";
 const MANIFEST_PREFIX: &str = "MANIFEST-";

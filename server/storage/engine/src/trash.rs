@@ -2,8 +2,7 @@
 //! with `discard` tells the disk about each freed range, and the syncs of the log wait behind that.
 //!
 //! RocksDB does the work: it renames each file to `*.trash`, and one thread shortens and deletes those. A file that a
-//! checkpoint links to stays whole. The next start deletes the trash that a stop or a crash leaves, even if an earlier
-//! version of Cairn is started.
+//! checkpoint links to stays whole. The next start deletes the trash that a stop or a crash leaves.
 
 use std::{path::Path, time::Duration};
 

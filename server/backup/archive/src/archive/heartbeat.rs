@@ -18,8 +18,6 @@ const MAX_VERSIONS: u32 = 720;
 const OVERDUE_AFTER: Duration = Duration::from_secs(6);
 /// Names sort from new to old, so one page has the newest, also in a bucket that refuses deletions.
 const MAX_LISTED: usize = 1000;
-/// The single object of releases before 0.2.5 gets one in this many heartbeats, as long as it exists.
-const OLD_OBJECT_PERIOD: u32 = 4;
 
 /// Shows a standby that its primary is idle, and not gone. An idle cluster has no new log objects.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -33,13 +31,13 @@ pub struct Heartbeat {
     pub forks: Vec<Fork>,
     /// The last hash that was taken.
     pub hash: Option<KeysHash>,
-    /// The revision at that time; 0 before 0.2.5.
+    /// The revision at that time.
     pub revision: i64,
     /// The history of the cluster, after its ancestors.
     pub lineage: Vec<History>,
     /// Whether the cluster has stopped its writes for a successor.
     pub is_fenced: bool,
-    /// The name of its site; empty before 0.2.7.
+    /// The name of its site.
     pub site: String,
     /// The cluster that it finds accepting writes at the other site, or empty.
     pub rival: String,
@@ -64,15 +62,10 @@ pub struct HeartbeatObject {
     versions: u32,
     /// The time in the last heartbeat that was read, and when that was new.
     last_read: Option<(i64, Instant)>,
-    has_old_object: bool,
 }
 
 fn folder(cluster_id: &str) -> ObjectPath {
     site_path(&format!("{cluster_id}.heartbeats"))
-}
-
-fn old_path(cluster_id: &str) -> ObjectPath {
-    site_path(&format!("{cluster_id}.heartbeat.json"))
 }
 
 impl HeartbeatObject {
@@ -80,7 +73,6 @@ impl HeartbeatObject {
         if self.cluster_id != cluster_id {
             *self = Self {
                 cluster_id: cluster_id.to_owned(),
-                has_old_object: true,
                 ..Self::default()
             };
         }
@@ -115,15 +107,6 @@ impl Archive {
             }
         }
         object.versions += 1;
-
-        if object.has_old_object && object.versions % OLD_OBJECT_PERIOD == 1 {
-            let path = old_path(cluster_id);
-            object.has_old_object = !matches!(self.get_json::<Heartbeat>(&path).await, Ok(None));
-            if object.has_old_object {
-                // It may have all the versions that the store allows.
-                let _ = self.put_json(&path, beat).await;
-            }
-        }
         Ok(())
     }
 
@@ -149,17 +132,14 @@ impl Archive {
             }
         }
 
-        let mut newest: Option<Heartbeat> = None;
-        let listed = self.list_heartbeats(cluster_id).await?;
-        for path in listed.into_iter().take(1).chain([old_path(cluster_id)]) {
-            if let Some(beat) = self.get_json::<Heartbeat>(&path).await?
-                && newest.as_ref().is_none_or(|newest| newest.time < beat.time)
-            {
-                (object.path, object.last_read) = (Some(path), Some((beat.time, Instant::now())));
-                newest = Some(beat);
-            }
+        let Some(path) = self.list_heartbeats(cluster_id).await?.into_iter().next() else {
+            return Ok(None);
+        };
+        let beat = self.get_json::<Heartbeat>(&path).await?;
+        if let Some(beat) = &beat {
+            (object.path, object.last_read) = (Some(path), Some((beat.time, Instant::now())));
         }
-        Ok(newest)
+        Ok(beat)
     }
 
     /// The object that was written last comes first. With two archivers, that need not be the one that was created last.
@@ -194,11 +174,7 @@ mod tests {
             ..Heartbeat::default()
         };
         let (mut writer, mut reader) = Default::default();
-        archive.put_json(&old_path("a"), &beat(1)).await.unwrap();
-        assert_eq!(
-            archive.heartbeat("a", &mut reader).await.unwrap(),
-            Some(beat(1))
-        );
+        assert_eq!(archive.heartbeat("a", &mut reader).await.unwrap(), None);
 
         let mut paths = Vec::new();
         for time in 2..8 {
@@ -216,20 +192,5 @@ mod tests {
         }
         paths.dedup();
         assert_eq!(paths.len(), 3);
-
-        // An earlier release still gets heartbeats, until its object is deleted.
-        assert_eq!(
-            archive.get_json(&old_path("a")).await.unwrap(),
-            Some(beat(6))
-        );
-        archive.delete(vec![old_path("a")]).await.unwrap();
-        archive
-            .put_heartbeat("a", &beat(8), &mut writer)
-            .await
-            .unwrap();
-        assert_eq!(
-            archive.get_json::<Heartbeat>(&old_path("a")).await.unwrap(),
-            None
-        );
     }
 }

@@ -75,17 +75,7 @@ impl Tokens {
     /// Returns the user of a token, and renews the token.
     pub fn user_of(&mut self, token: &str, now: Duration) -> Option<String> {
         let ttl = self.ttl;
-        let token = match self.tokens.get_mut(token) {
-            Some(token) => token,
-            // Tokens are stored with the index before their entry. Earlier releases of Cairn, which may be members of
-            // this cluster, issue them with the entry's own index. So try again with the previous index.
-            None => {
-                let (random_part, _) = token.split_once('.')?;
-                let previous_index = token_index(token)?.checked_sub(1)?;
-                self.tokens
-                    .get_mut(&format!("{random_part}.{previous_index}"))?
-            }
-        };
+        let token = self.tokens.get_mut(token)?;
         if token.expires < now {
             return None;
         }

@@ -746,15 +746,11 @@ fn token_ends_with_password_user_or_auth() {
     let user_of_token = |token: &str| tokens.lock().unwrap().user_of(token, NOW);
     assert_eq!(user_of_token(&first).as_deref(), Some("ann"));
 
-    // Earlier releases of Cairn used the entry's own index, which is accepted too. A later index is not.
-    let user_at_offset =
-        |offset| user_of_token(&format!("abc.{}", server.log.entries.len() + offset));
+    // As in etcd, the same text with another index is no token.
     assert_eq!(
-        user_at_offset(0).as_deref(),
-        Some("ann"),
-        "from an earlier release"
+        user_of_token(&format!("abc.{}", server.log.entries.len())),
+        None
     );
-    assert_eq!(user_at_offset(1), None);
 
     // The user "bob" does not exist.
     assert_eq!(
