@@ -56,7 +56,6 @@ const NO_MEMBERS: &str = "there are no members to ask";
 const PROXY_IDS_HEADER: &str = "cairn-proxies";
 /// The response header that reports a loop.
 const LOOP_HEADER: &str = "cairn-proxy-loop";
-const REDIRECTED: &str = "the member is unhealthy";
 const LOOP_ERROR: &str =
     "the endpoints of this proxy lead back to it: give those of members in --endpoints";
 
@@ -145,6 +144,8 @@ struct CallFailure {
     status: Status,
     /// Whether the member never received the call, so that it is safe to try another.
     is_undelivered: bool,
+    /// Whether the member drains its clients, and has refused the call for that reason.
+    is_redirected: bool,
 }
 
 /// The status for a call that this proxy has already forwarded.
@@ -291,13 +292,12 @@ impl Members {
             match self.send(&member, call.request(), may_redirect).await {
                 Ok(response) => return Ok(response),
                 // An unhealthy member is better than none.
-                Err(failure) if may_redirect && failure.status.message() == REDIRECTED => {
+                Err(failure) if may_redirect && failure.is_redirected => {
                     attempts.push_back((member, false))
                 }
-                Err(CallFailure {
-                    status,
-                    is_undelivered,
-                }) if is_undelivered || call.is_read() => last_error = status,
+                Err(failure) if failure.is_undelivered || call.is_read() => {
+                    last_error = failure.status
+                }
                 Err(CallFailure { status, .. }) => return Err(status),
             }
         }
@@ -324,21 +324,25 @@ impl Members {
         }
         let sent = match self.0.client.request(request).await {
             Ok(response) if response.headers().contains_key(proto::REDIRECT) => Err(CallFailure {
-                status: Status::unavailable(REDIRECTED),
+                status: Status::unavailable("the member is unhealthy"),
                 is_undelivered: true,
+                is_redirected: true,
             }),
             Ok(response) if member.detect_proxy_loop(&response) => Err(CallFailure {
                 status: loop_detected(),
                 is_undelivered: true,
+                is_redirected: false,
             }),
             Ok(response) => Ok(response),
             Err(error) if error.is_connect() => Err(CallFailure {
                 status: unreachable_status(&error),
                 is_undelivered: true,
+                is_redirected: false,
             }),
             Err(error) => Err(CallFailure {
                 status: broken_connection_status(&error),
                 is_undelivered: false,
+                is_redirected: false,
             }),
         };
         let is_unreachable = sent.as_ref().is_err_and(|failure| failure.is_undelivered);
