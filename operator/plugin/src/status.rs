@@ -11,6 +11,7 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::ResourceExt;
 use planner::names::FENCE;
+use unicode_width::UnicodeWidthStr;
 
 use crate::{
     cli::Ca,
@@ -366,10 +367,11 @@ fn or_unknown(value: Option<String>) -> String {
 
 /// Pads the cells of a table to the width of their column, and returns one line for each row.
 fn align_columns<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
-    let width = |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
+    let width = |column: usize| rows.iter().map(|row| row[column].width()).max();
     let line = |row: &[String; N]| {
+        let padding = |column| width(column).unwrap_or(0) - row[column].width();
         let cells: Vec<String> = (0..N)
-            .map(|column| format!("{:1$}", row[column], width(column)))
+            .map(|column| row[column].clone() + &" ".repeat(padding(column)))
             .collect();
         cells.join("  ").trim_end().to_owned()
     };

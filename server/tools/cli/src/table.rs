@@ -1,4 +1,16 @@
-//! Tables for terminals.
+//! Tables for terminals, in which a character can be zero, one or two columns wide.
+
+use unicode_width::UnicodeWidthStr;
+
+/// The spaces that fill `cell` up to `width` columns.
+fn padding(cell: &str, width: usize) -> String {
+    " ".repeat(width.saturating_sub(cell.width()))
+}
+
+/// A cell of at least `width` columns, aligned to the left.
+pub(crate) fn pad(cell: &str, width: usize) -> String {
+    cell.to_owned() + &padding(cell, width)
+}
 
 /// Aligns rows below their headings, one line for each.
 pub(crate) fn format<const N: usize>(
@@ -27,19 +39,14 @@ pub(crate) fn format_aligned<const N: usize>(
         .chain(rows)
         .collect();
     let widths: [usize; N] = std::array::from_fn(|column| {
-        let widths = rows.iter().map(|row| row[column].chars().count());
+        let widths = rows.iter().map(|row| row[column].width());
         widths.max().unwrap_or_default()
     });
 
     let to_line = |row: &[String; N]| {
         let mut line = String::new();
         for (column, (cell, width)) in row.iter().zip(widths).enumerate() {
-            // The last column has no padding. It may hold a key that is wider than a format allows.
-            let padding = " ".repeat(if column + 1 < N {
-                width - cell.chars().count()
-            } else {
-                0
-            });
+            let padding = padding(cell, if column + 1 < N { width } else { 0 });
             let parts = if column < number_columns {
                 [&padding, cell]
             } else {
@@ -56,7 +63,7 @@ pub(crate) fn format_aligned<const N: usize>(
 pub(crate) fn format_boxed(headings: &[&str], rows: &[Vec<String>]) -> String {
     let width_of = |(column, heading): (usize, &&str)| {
         rows.iter()
-            .map(|row| row[column].chars().count())
+            .map(|row| row[column].width())
             .fold(heading.len(), usize::max)
     };
     let widths: Vec<usize> = headings.iter().enumerate().map(width_of).collect();
@@ -82,9 +89,29 @@ pub(crate) fn format_boxed(headings: &[&str], rows: &[Vec<String>]) -> String {
         text += &line(
             row.iter()
                 .zip(&widths)
-                .map(|(cell, width)| " ".repeat(width - cell.chars().count()) + cell)
+                .map(|(cell, width)| padding(cell, *width) + cell)
                 .collect(),
         );
     }
     text + &border("└", "┴", "┘")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wide_and_combining_characters_keep_columns_aligned() {
+        let rows = ["订单", "e\u{301}", "abc"].map(|name| [name.to_owned(), "x".to_owned()]);
+        assert_eq!(
+            format(["A", "B"], rows.clone().into_iter()),
+            "A      B\n订单   x\ne\u{301}      x\nabc    x\n"
+        );
+        let boxed = format_boxed(&["A", "B"], &rows.map(Vec::from));
+        assert!(
+            boxed.contains("│ 订单 │ x │\n│    e\u{301} │ x │\n"),
+            "{boxed}"
+        );
+        assert_eq!(pad("订单", 5), "订单 ");
+    }
 }

@@ -14,6 +14,7 @@ use super::{
     lost_writes, parse_point, print, print_json, print_patch, source_flags, suggest_prefix,
     to_span, undo_command,
 };
+use crate::table;
 
 /// The table shows this many changes of one revision, such as the deletion of a prefix. The others are counted.
 const ROWS_PER_REVISION: u64 = 5;
@@ -181,11 +182,12 @@ impl Printer<'_> {
         [revision, time, user, change, key, value]: [&str; 6],
     ) -> anyhow::Result<()> {
         let origin = if self.knows_times {
-            format!("{time:24}   {user:8}   ")
+            format!("{time:24}   {}   ", table::pad(user, 8))
         } else {
             String::new()
         };
-        let line = format!("{revision:>8}   {origin}{change:7}   {key:32}   {value}");
+        let key = table::pad(key, 32);
+        let line = format!("{revision:>8}   {origin}{change:7}   {key}   {value}");
         print(&format!("{}\n", line.trim_end()))
     }
 
