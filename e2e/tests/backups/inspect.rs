@@ -115,7 +115,19 @@ fn prefix_comes_back_by_time_across_a_restore() {
     // The archive is not an hour old, so the page's own point is refused.
     let undo = pages::command("docs/server/inspect.md", "--to 1h") + " --yes";
     run(&undo).assert(1, &["nothing was written", "does not have this moment"]);
-    run(&undo.replace("1h", &before_deletion)).assert(0, &["Wrote 2 keys"]);
+    undo_once(&run, &undo, &before_deletion, &time_of(4).to_string());
     let values = restored_etcdctl.run(&["get", "--prefix", "/app/", "--print-value-only", AS_ROOT]);
     assert_eq!(assert_success(values), "paid\nopen\nrestored\n");
+}
+
+/// Runs `undo`, whose point is `1h`, to `time` instead. Its plan file then accepts only that time.
+fn undo_once(run: &impl Fn(&str) -> Ended, undo: &str, time: &str, other_time: &str) {
+    let folder = tempfile::tempdir().unwrap();
+    let undo = format!("{undo} --plan-file {}/plan", folder.path().display());
+    let undo_to = |point: &str| run(&undo.replace("--to 1h", &format!("--to {point}")));
+    undo_to(time).assert(0, &["Wrote 2 keys"]);
+    undo_to(time).assert(0, &["has been carried out"]);
+    for point in [other_time, "1h"] {
+        undo_to(point).assert(1, &["--to names another point"]);
+    }
 }

@@ -62,6 +62,8 @@ pub struct Options {
     pub allows_other_history: bool,
     /// The folder for the plan's file.
     pub folder: PathBuf,
+    /// What the plan is meant to do, in any form. The file keeps it, for a comparison with a repeated request.
+    pub request: String,
 }
 
 /// What an undo does to a key. The files of plans have these numbers, so add new ones at the end.
@@ -190,6 +192,19 @@ impl Plan {
     /// # Errors
     /// `past` is of another cluster, a store fails, or the plan's file cannot be written.
     pub async fn new(past: &State, cluster: Arc<dyn Writable>, options: &Options) -> Result<Self> {
+        Self::for_keys(past, cluster, options, |_| true).await
+    }
+
+    /// Like [`Plan::new`], for only those keys of the span that `covers` accepts.
+    ///
+    /// # Errors
+    /// As there.
+    pub async fn for_keys(
+        past: &State,
+        cluster: Arc<dyn Writable>,
+        options: &Options,
+        covers: impl Fn(&Bytes) -> bool,
+    ) -> Result<Self> {
         let span = &options.span;
         let identity = cluster.identity(span).await?;
         let present = match State::at(cluster.clone(), span, options.planned_at).await {
@@ -226,12 +241,13 @@ impl Plan {
             is_revert: false,
             is_from_other_history: !is_own,
             only_missing: options.only_missing,
+            request: options.request.clone(),
         };
         let mut file = PlanFile::create(&options.folder, header)?;
         let mut leases = Leases::new(&*cluster);
         let mut differences = Differences::between(past, &present, span);
         while let Some(difference) = differences.next().await? {
-            if !options.only_missing || difference.after.is_none() {
+            if covers(&difference.key) && (!options.only_missing || difference.after.is_none()) {
                 let (step, outcome) =
                     decide(difference, planned_at, options.leased, &mut leases).await?;
                 file.push(&step, outcome)?;
@@ -302,6 +318,11 @@ impl Plan {
     /// Whether it was made with [`Options::only_missing`].
     pub fn only_missing(&self) -> bool {
         self.file.header.only_missing
+    }
+
+    /// The [`Options::request`] that it was made with.
+    pub fn request(&self) -> &str {
+        &self.file.header.request
     }
 
     /// Chooses where a new plan will be saved.

@@ -1,5 +1,7 @@
 //! `cairn undo`: shows the plan, asks, writes, and says how to resume or revert it.
 
+mod rerun;
+
 use std::{
     env,
     fmt::Write,
@@ -14,7 +16,7 @@ use archiver::SourceFlags;
 use contract::backup::{FAILURE_CODES_VARIABLE, TaskFailure, UNDO_HAD_CONFLICTS, Undone};
 use inspect::undo::PlanReverted;
 use inspect::{
-    Point, State,
+    State,
     text::{count, escape, number},
     undo::{Action, Leased, NoRoom, Options, OtherCluster, Plan, Progress, Summary},
 };
@@ -25,7 +27,7 @@ use tokio::task::spawn_blocking;
 use super::{
     Name, connect, describe, endpoints_flag,
     grammar::{Inspect, LeasedKeys, UndoFlags},
-    interruptible, open_source, parse_point, print, print_json, print_note, shell_word, state_at,
+    interruptible, open_source, print, print_json, print_note, shell_word, state_at,
     suggest_prefix, to_span, with_exit_code, with_progress,
 };
 
@@ -285,47 +287,15 @@ async fn find_plan(command: &Inspect, flags: &UndoFlags) -> anyhow::Result<Plan>
         "give either --resume or --revert"
     );
 
+    rerun::check(command, flags, &plan).await?;
     if flags.by_value {
         plan = plan.match_by_value().await?;
     }
-
-    ensure!(
-        flags.plan_file.is_none() || flags.only_missing || !plan.only_missing(),
-        "the saved plan was made with --only-missing: give that, or another --plan-file"
-    );
-    if flags.to.is_some() {
-        note!("This is the saved plan. No flag changes its point or its keys.");
-    }
-    // The flags of the first command may stay, but they cannot change its plan.
-    if let (Some(Point::Revision(revision)), false) =
-        (parse_point("to", flags.to.as_ref())?, plan.is_revert)
-    {
-        ensure!(
-            revision == plan.to_revision,
-            "the saved plan returns to revision {}, and cannot be changed",
-            plan.to_revision
-        );
-    }
-    ensure!(
-        flags.leases != LeasedKeys::Detach || plan.summary.of(Action::SkipLeased).count == 0,
-        "the saved plan skips keys with a lease: leave out --leases, or make a new one"
-    );
-    let has_keys = flags.all_keys || flags.keys.key.is_some() || flags.keys.prefix.is_some();
-    ensure!(
-        !has_keys || to_span(&flags.keys) == plan.span,
-        "the saved plan is for {}, and cannot be changed",
-        describe(&plan.span)
-    );
-    let only_recreates = plan.summary.writes() == plan.summary.of(Action::Recreate).count;
-    ensure!(
-        !flags.only_missing || only_recreates,
-        "the saved plan also changes or deletes keys: leave out --only-missing, or make a new one"
-    );
     Ok(plan)
 }
 
 async fn make_plan(command: &Inspect, flags: &UndoFlags) -> anyhow::Result<Plan> {
-    let point = parse_point("to", flags.to.as_ref())?.unwrap_or(Point::Newest);
+    let (request, point) = rerun::Request::new(&command.source, flags)?;
     let options = Options {
         span: to_span(&flags.keys),
         only_missing: flags.only_missing,
@@ -337,6 +307,7 @@ async fn make_plan(command: &Inspect, flags: &UndoFlags) -> anyhow::Result<Plan>
         planned_at: flags.planned_at,
         allows_other_history: flags.other_history,
         folder: plan_folder(&command.source)?,
+        request: serde_json::to_string(&request)?,
     };
     // A cluster that cannot be reached should fail the command before a long replay.
     let cluster = Arc::new(connect(command)?);
@@ -371,7 +342,10 @@ async fn ask(summary: &Summary) -> anyhow::Result<()> {
 fn describe_plan(plan: &Plan) -> String {
     let (to, from, span) = (plan.to_revision, plan.planned_at, describe(&plan.span));
     let mut text = match plan.summary.writes() {
-        0 if plan.written > 0 => "Nothing to write: this plan has been carried out.\n".to_owned(),
+        0 if plan.written > 0 => {
+            "Nothing to write: this plan has been carried out. It undoes no later change.\n"
+                .to_owned()
+        }
         0 if plan.is_revert && plan.summary == Summary::default() => {
             "Nothing to write: that undo has written no key.\n".to_owned()
         }

@@ -54,6 +54,8 @@ pub(super) struct Header {
     pub is_from_other_history: bool,
     #[prost(bool, tag = "9")]
     pub only_missing: bool,
+    #[prost(string, tag = "10")]
+    pub request: String,
 }
 
 #[derive(Clone, PartialEq, Message)]

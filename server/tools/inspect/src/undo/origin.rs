@@ -37,7 +37,7 @@ pub(super) struct Origin {
     sample: Vec<KeyValue>,
     /// The number of keys in the span.
     #[prost(uint64, tag = "5")]
-    keys: u64,
+    pub keys: u64,
 }
 
 fn with_checksum(kv: KeyValue) -> KeyValue {

@@ -212,6 +212,32 @@ impl Plan {
         Self::load(file, self.cluster)
     }
 
+    /// Whether other clients have changed the plan's span after its last write. It needs no revision history.
+    ///
+    /// # Errors
+    /// The file is damaged, or the cluster fails.
+    pub async fn has_later_changes(&self) -> Result<bool> {
+        let (mut last_revision, mut expected_keys) = (self.origin().revision, self.origin().keys);
+        for entry in self.file.entries() {
+            let Entry { step, outcome, .. } = entry?;
+            if let Outcome::Written(revision) = outcome {
+                last_revision = last_revision.max(revision);
+                expected_keys = (expected_keys + u64::from(step.wanted.is_some()))
+                    .saturating_sub(step.replaced.is_some().into());
+            }
+        }
+
+        let mut pages = self.state(NEWEST).pages(&self.span).keys_only();
+        let mut keys = 0;
+        while let Some(page) = pages.next().await? {
+            if page.iter().any(|kv| kv.mod_revision > last_revision) {
+                return Ok(true);
+            }
+            keys += page.len() as u64;
+        }
+        Ok(keys != expected_keys)
+    }
+
     fn open(path: &Path, cluster: Arc<dyn Writable>) -> Result<Self> {
         Self::load(PlanFile::open(path)?, cluster)
     }
