@@ -220,6 +220,44 @@ fn large_values_after_small_ones_are_all_read() {
 }
 
 #[test]
+fn rows_of_du_add_up_and_can_be_passed_on() {
+    let fixture = Fixture::start(Kind::Cairn, &[]);
+    fixture.fill("order:", 100, &[7; 1000]);
+    fixture.fill("inode", 50, &[7; 1000]);
+    fixture.store.put(&["a/b", "lone"], b"1", 0);
+    let run_with = |line: &str, argument: &[u8]| {
+        let mut command = fixture.command(line);
+        Ended::of(command.arg(OsStr::from_bytes(argument)))
+    };
+    for key in [b"\xfdjfs1", b"\xfdjfs2"] {
+        let mut command = fixture.command("put");
+        Ended::of(command.arg(OsStr::from_bytes(key)).arg("x".repeat(5000))).assert(0, &[]);
+    }
+
+    let table = fixture.run("du").assert(0, &[]).output;
+    let rows = table.lines().skip(1).take_while(|line| !line.is_empty());
+    let names = rows.map(|line| line.rsplit("  ").next().unwrap().trim());
+    let expected = ["(all keys)", "order:", "inode", r"\xfdjfs"];
+    let expected = expected.into_iter().chain(["a/", "(other keys)"]);
+    assert!(names.eq(expected), "{table}");
+
+    let space = fixture.json("du");
+    let prefixes = space["prefixes"].as_array().unwrap();
+    assert_eq!(prefixes[2]["nameBase64"], "/Wpmcw==");
+    for field in ["keys", "liveBytes"] {
+        let parts = prefixes.iter().chain([&space["rest"]]);
+        let sum: u64 = parts.map(|part| part[field].as_u64().unwrap()).sum();
+        assert_eq!(space["total"][field], sum);
+    }
+    for (row, prefix) in prefixes.iter().zip([&b"order:"[..], b"inode", b"\xfdjfs"]) {
+        let total = &run_with("du -w json", prefix).json_lines()[0]["total"];
+        assert_eq!(total["liveBytes"], row["liveBytes"]);
+        let deleted = run_with("del --prefix", prefix).output;
+        assert_eq!(deleted.trim(), row["keys"].to_string());
+    }
+}
+
+#[test]
 fn keys_and_values_cannot_control_the_terminal() {
     let fixture = Fixture::start(Kind::Cairn, &[]);
     fixture
@@ -629,6 +667,92 @@ fn repeated_undo_with_a_plan_file_makes_no_second_plan() {
     );
     fixture.run(&revert).assert(0, &["Wrote 2 keys"]);
     assert_eq!(fixture.run("get --prefix /a/").output, "/a/later\nv\n");
+}
+
+#[test]
+fn saved_plan_refuses_flags_that_mean_another_undo() {
+    let fixture = Fixture::start(Kind::Cairn, &[]);
+    let revision = fixture.fill("/a/", 2, b"v");
+    fixture.run("snapshot save good").assert(0, &[]);
+    fixture.run("backup now --archive archive").assert(0, &[]);
+    fixture.run("del --prefix /a/").assert(0, &[]);
+    fixture.run("snapshot save empty").assert(0, &[]);
+    let undo = |flags: &str| fixture.run(&format!("undo --yes --plan-file plan {flags}"));
+    let same = "--prefix /a/ --snapshot good";
+
+    // First the plan is unfinished, and then finished.
+    undo(&format!("{same} --dry-run")).assert(0, &[]);
+    for result in ["Wrote 2 keys", "has been carried out"] {
+        for (flags, reason) in [
+            ("--prefix /b/ --snapshot good", "is for the prefix /a/"),
+            ("/a/ --snapshot good", "is for the prefix /a/"),
+            ("--prefix /a/ --snapshot empty", "made with --snapshot /"),
+            ("--prefix /a/ --to newest --archive archive", "--snapshot"),
+            (&format!("--prefix /a/ --to {revision}"), "--snapshot"),
+            (&format!("{same} --to 1"), "returns to revision 2"),
+            (&format!("{same} --to 1h"), "another point"),
+            (&format!("{same} --to index=2"), "another point"),
+            (&format!("{same} --only-missing"), "without --only-missing"),
+            (&format!("{same} --leases attach"), "with --leases skip"),
+            (&format!("{same} --planned-at 2"), "without --planned-at"),
+        ] {
+            undo(flags).assert(1, &["nothing was written", reason, "another --plan-file"]);
+        }
+        undo(same).assert(0, &[result]);
+    }
+
+    // A snapshot counts by its content, and a resume does without it.
+    fixture.store.put(&["/a/later"], b"v", 0);
+    let path = |name| fixture.folder.path().join(name);
+    fs::rename(path("good"), path("moved")).unwrap();
+    undo("--prefix /a/ --snapshot moved").assert(0, &["has been carried out"]);
+    undo(same).assert(0, &["has been carried out"]);
+    fs::rename(path("empty"), path("good")).unwrap();
+    undo(same).assert(1, &["another snapshot at that path"]);
+    fixture
+        .run("undo --resume plan --to 1h")
+        .assert(1, &["another point"]);
+}
+
+#[test]
+fn finished_plan_for_a_moving_point_fails_after_a_second_accident() {
+    for accident in ["del /a/0001", "put /a/0001 bad"] {
+        let fixture = Fixture::start(Kind::Cairn, &[]);
+        fixture.fill("/a/", 2, b"v");
+        fixture.run("backup now --archive archive").assert(0, &[]);
+        fixture.run("del /a/0000").assert(0, &[]);
+        let undo = "undo --prefix /a/ --to newest --archive archive --plan-file plan --yes";
+        fixture.run(&format!("{undo} --dry-run")).assert(0, &[]);
+        fixture.run(undo).assert(0, &["Wrote 1 key"]);
+
+        fixture.store.compact(fixture.store.put(&["/b"], b"v", 0));
+        fixture.run(undo).assert(0, &["has been carried out"]);
+        fixture.run(accident).assert(0, &[]);
+        fixture.run(undo).assert(1, &["keys have changed since"]);
+    }
+}
+
+#[test]
+#[ignore = "runs an earlier release: make full SHARD=releases"]
+fn plan_of_the_last_release_is_resumed_only_for_its_own_point() {
+    let fixture = Fixture::start(Kind::Cairn, &[]);
+    fixture.fill("/a/", 2, b"v");
+    fixture.run("snapshot save good").assert(0, &[]);
+    fixture.run("del --prefix /a/").assert(0, &[]);
+    fixture.run("snapshot save empty").assert(0, &[]);
+    let undo = "undo --prefix /a/ --scratch-dir . --plan-file plan --yes --snapshot";
+    let mut release = Command::new(program(Kind::CairnRelease(e2e::previous::newest())));
+    release
+        .args(format!("{undo} good --dry-run").split(' '))
+        .args(["--endpoints", fixture.server.url()])
+        .current_dir(fixture.folder.path());
+    Ended::of(&mut release).assert(0, &[]);
+
+    for result in ["Wrote 2 keys", "has been carried out"] {
+        let other = fixture.run(&format!("{undo} empty"));
+        other.assert(1, &["nothing was written", "the saved plan"]);
+        fixture.run(&format!("{undo} good")).assert(0, &[result]);
+    }
 }
 
 #[test]

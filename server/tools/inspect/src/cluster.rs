@@ -23,10 +23,10 @@ use proto::{
         journal_client::JournalClient, site_client::SiteClient, usage_client::UsageClient,
     },
     etcdserverpb::{
-        LeaseTimeToLiveRequest, MemberListRequest, RangeRequest, RangeResponse, StatusRequest,
-        StatusResponse, TxnRequest, TxnResponse, WatchCreateRequest, WatchProgressRequest,
-        WatchRequest, WatchResponse, cluster_client::ClusterClient, kv_client::KvClient,
-        lease_client::LeaseClient, maintenance_client::MaintenanceClient,
+        AlarmType, LeaseTimeToLiveRequest, MemberListRequest, RangeRequest, RangeResponse,
+        StatusRequest, StatusResponse, TxnRequest, TxnResponse, WatchCreateRequest,
+        WatchProgressRequest, WatchRequest, WatchResponse, cluster_client::ClusterClient,
+        kv_client::KvClient, lease_client::LeaseClient, maintenance_client::MaintenanceClient,
         watch_client::WatchClient, watch_request::RequestUnion,
     },
     mvccpb::Event,
@@ -160,6 +160,11 @@ impl Cluster {
             MaintenanceClient::new(channel).status(request).await
         })
         .await
+    }
+
+    /// Whether the alarm NOSPACE is raised. False if the status cannot be read.
+    pub async fn is_full(&self) -> bool {
+        self.status().await.as_ref().is_ok_and(has_nospace_alarm)
     }
 
     /// The metrics of each endpoint and member that serves them.
@@ -414,11 +419,7 @@ impl Writable for Cluster {
     async fn room(&self) -> Option<Room> {
         // The status has the quota only from etcd 3.6 on, and only of one member. Any member can raise the alarm.
         let (status, pages) = join(self.status(), self.fetch_metrics()).await;
-        if status
-            .iter()
-            .flat_map(|status| &status.errors)
-            .any(|error| error.contains("NOSPACE"))
-        {
+        if status.as_ref().is_ok_and(has_nospace_alarm) {
             return Some(Room {
                 free: 0,
                 has_etcd: false,
@@ -530,6 +531,11 @@ impl Writable for Cluster {
             lineage: replaced.chain(own).collect(),
         })
     }
+}
+
+fn has_nospace_alarm(status: &StatusResponse) -> bool {
+    let name = AlarmType::Nospace.as_str_name();
+    status.errors.iter().any(|error| error.contains(name))
 }
 
 /// A watch that ends at a revision.

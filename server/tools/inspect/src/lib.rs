@@ -35,6 +35,6 @@ pub use local::{LocalStore, read_events};
 pub use metrics::Metrics;
 pub use point::Point;
 pub use source::{Archive, Period, Source};
-pub use space::{Folder, LargeKey, Size, Space};
+pub use space::{Drift, LargeKey, Part, Size, Space};
 pub use store::{Compacted, Identity, Pages, Room, Span, State, Store, Unanswered, Writable};
 pub use traffic::{Rate, Traffic};

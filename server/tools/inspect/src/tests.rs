@@ -2,12 +2,9 @@
 //! its engine in memory.
 
 mod plans;
+mod space;
 
-use std::{
-    collections::BTreeMap,
-    ops::RangeInclusive,
-    sync::{Arc, atomic::AtomicU64},
-};
+use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc};
 
 use anyhow::Result;
 use bytes::Bytes;
@@ -28,7 +25,6 @@ use proto::{
 use tonic::async_trait;
 
 use crate::{
-    space::Tally,
     undo::{Action, Leased, Options, Plan, Progress},
     *,
 };
@@ -208,67 +204,12 @@ fn options(store: &MemoryStore, prefix: &str) -> Options {
         planned_at: None,
         allows_other_history: false,
         folder: store.folder.path().to_owned(),
+        request: String::new(),
     }
-}
-
-/// The size of the keys with a prefix, by a plain comparison of each state with the next.
-fn model_size(store: &MemoryStore, compacted: i64, prefix: &[u8]) -> Size {
-    let states = store.states.lock();
-    let mut size = Size::default();
-    for (index, keys) in states.iter().enumerate().skip(compacted as usize - 1) {
-        for (key, value) in keys.iter().filter(|(key, _)| key.starts_with(prefix)) {
-            let bytes = (key.len() + value.len()) as u64;
-            match states.get(index + 1).map(|next| next.get(key)) {
-                None => (size.keys, size.live_bytes) = (size.keys + 1, size.live_bytes + bytes),
-                Some(None) => size.history_bytes += bytes + key.len() as u64,
-                Some(Some(next)) if next != value => size.history_bytes += bytes,
-                Some(Some(_)) => {}
-            }
-        }
-    }
-    size
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
-
-    #[test]
-    fn du_agrees_to_the_byte_with_a_plain_scan(
-        writes in writes(200),
-        prefix in "[ab/]{0,2}",
-        compaction: prop::sample::Index,
-        // The small size holds ten folders.
-        tally_bytes in prop::sample::select(&[1000, usize::MAX][..]),
-    ) {
-        let store = MemoryStore::new(usize::MAX, &writes);
-        let compacted = compaction.index(store.revision() as usize) as i64 + 1;
-        store.change(|writer| writer.compact(compacted).unwrap());
-        let prefix = Bytes::from(prefix);
-        let tally = Tally::new(prefix.len(), usize::MAX, tally_bytes);
-        let state = store.state(store.revision());
-        let space = block_on(Space::measure_into(tally, &state, &prefix, &AtomicU64::new(0)));
-
-        prop_assert_eq!(space.total, model_size(&store, compacted, &prefix));
-        for Folder { prefix, size, is_exact } in &space.folders {
-            let expected = model_size(&store, compacted, prefix);
-            prop_assert!(*size == expected || (!is_exact && size.bytes() < expected.bytes()));
-        }
-        let mut live = store.keys_at(store.revision());
-        live.retain(|key, _| key.starts_with(&prefix));
-        let largest = live.iter().map(|(key, value)| (key.len() + value.len()) as u64).max();
-        prop_assert_eq!(space.largest_keys.first().map(|key| key.bytes), largest);
-        for folder in live.keys().flat_map(|key| keys::folders(key, prefix.len())) {
-            prop_assert!(space.omits_folders || space.folders.iter().any(|found| found.prefix == folder));
-        }
-
-        // In the tree, each folder follows the one that contains it.
-        let mut path: Vec<&Bytes> = vec![&prefix];
-        for (depth, folder) in space.tree(7) {
-            path.truncate(depth);
-            prop_assert!(folder.prefix.starts_with(path[depth - 1]));
-            path.push(&folder.prefix);
-        }
-    }
 
     #[test]
     fn pages_of_ls_have_each_key_once(writes in writes(400), prefix in "[ab/]{0,2}", limit in 1..9_usize) {

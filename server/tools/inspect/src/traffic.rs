@@ -123,7 +123,7 @@ async fn sample_member(
 
 fn explain_refusal(status: &Status) -> Option<&'static str> {
     match status.code() {
-        Code::Unimplemented => Some("this is an etcd, a proxy or an older Cairn"),
+        Code::Unimplemented => Some("this is an etcd or a proxy"),
         Code::PermissionDenied => Some("reads and clients need the role root"),
         _ => None,
     }

@@ -2,10 +2,11 @@
 
 use std::sync::atomic::AtomicU64;
 
+use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use inspect::{
-    Change, Differences, Level, Newest, Point, Query, Row, Source, Span, State,
-    text::shorten,
+    Change, Differences, Level, Newest, Part, Point, Query, Row, Source, Span, State,
+    text::{escape, shorten},
     value::{self, Secrets},
 };
 use schemars::JsonSchema;
@@ -199,7 +200,7 @@ pub(super) struct Du {
 
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Measured {
-    /// The whole prefix first, then its largest folders.
+    /// The whole prefix first, then its largest prefixes. Each is followed by those that it contains.
     prefixes: Vec<MeasuredPrefix>,
     largest_keys: Vec<ListedRow>,
     /// Why history_bytes is 0 everywhere.
@@ -211,6 +212,18 @@ pub(super) struct Measured {
 #[derive(Serialize, JsonSchema)]
 struct MeasuredPrefix {
     name: String,
+    /// The exact bytes, if they are no text. Then name has escapes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name_base64: Option<String>,
+    #[serde(flatten)]
+    size: MeasuredSize,
+    /// If listed prefixes lie inside of this one: its keys outside of them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rest: Option<MeasuredSize>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct MeasuredSize {
     keys: u64,
     /// The names and current values of its keys.
     live_bytes: u64,
@@ -218,10 +231,20 @@ struct MeasuredPrefix {
     history_bytes: u64,
 }
 
+impl From<inspect::Size> for MeasuredSize {
+    fn from(size: inspect::Size) -> Self {
+        Self {
+            keys: size.keys,
+            live_bytes: size.live_bytes,
+            history_bytes: size.history_bytes,
+        }
+    }
+}
+
 impl Tool for Du {
     const NAME: &'static str = "du";
     const TITLE: &'static str = "Measure space";
-    const DESCRIPTION: &'static str = "Find what fills the store: keys and bytes by folder, and the largest keys. \
+    const DESCRIPTION: &'static str = "Find what fills the store: keys and bytes by prefix, and the largest keys. \
         It reads all keys of the prefix, which takes seconds for a million.";
     const ACCESS: Access = Access::Reads;
 
@@ -235,30 +258,26 @@ impl Tool for Du {
         let selection = Selection::new(call, self.space, None, &self.prefix)?;
         let (prefix, state) = (selection.span.name(), selection.state(call, None).await?);
         let progress = AtomicU64::new(0);
-        let measure =
-            async { Ok(inspect::Space::measure(&state, prefix, DU_DEPTH, &progress).await?) };
+        let measure = async { Ok(inspect::Space::measure(&state, prefix, &progress).await?) };
         let space = call.interruptible(measure).await?;
 
-        let folders = space
-            .tree(DU_PREFIXES)
-            .into_iter()
-            .map(|(_, folder)| (&folder.prefix, folder.size));
-        let to_prefix = |(prefix, size): (&Bytes, inspect::Size)| MeasuredPrefix {
-            name: selection.name(prefix),
-            keys: size.keys,
-            live_bytes: size.live_bytes,
-            history_bytes: size.history_bytes,
+        let to_prefix = |(_, part): (usize, &Part)| {
+            let name = &part.prefix[selection.hidden_prefix_len..];
+            let text = str::from_utf8(name).ok();
+            MeasuredPrefix {
+                name: text.map_or_else(|| escape(name), str::to_owned),
+                name_base64: text.is_none().then(|| BASE64_STANDARD.encode(name)),
+                size: part.size.into(),
+                rest: (!part.parts.is_empty()).then(|| part.rest().into()),
+            }
         };
         let to_row = |large: &inspect::LargeKey| ListedRow {
             name: selection.name(&large.key),
             keys: None,
             bytes: Some(large.bytes as usize - large.key.len()),
         };
-        let mut prefixes = [(prefix, space.total)]
-            .into_iter()
-            .chain(folders)
-            .map(to_prefix)
-            .collect();
+        let whole = space.divide(prefix, DU_DEPTH, DU_PREFIXES);
+        let mut prefixes = whole.flatten().into_iter().map(to_prefix).collect();
         let mut largest_keys = space.largest_keys.iter().map(to_row).collect();
         fit_answer(&mut prefixes);
         fit_answer(&mut largest_keys);
