@@ -3,7 +3,8 @@
 use e2e::{client::channel, sites::Site};
 use proto::{
     cairnpb::{
-        SiteChange, SiteStatus, SiteStatusRequest, site_change::Change, site_client::SiteClient,
+        Rejoin, SiteChange, SiteStatus, SiteStatusRequest, site_change::Change,
+        site_client::SiteClient,
     },
     errors::USER_EMPTY,
 };
@@ -37,7 +38,7 @@ async fn client_without_a_login_learns_only_the_successor_of_a_cluster_that_it_n
     assert_eq!(status.forks.pop().unwrap().source, old_id);
     assert_eq!(status, SiteStatus::default());
 
-    let change = Some(Change::Resume(old_id));
+    let change = Some(Change::Rejoin(Rejoin::default()));
     let refusal = client.change(SiteChange { change }).await.unwrap_err();
     assert!(refusal.message().contains(USER_EMPTY), "{refusal}");
 }

@@ -285,8 +285,6 @@ pub(crate) async fn change(shared: Arc<Shared>, change: Change) -> anyhow::Resul
             changed = standby.promote(request).await?;
         }
         (Change::Rejoin(request), Some(standby)) => standby.rejoin(request.keep_data).await?,
-        (Change::Resume(abandoned), Some(standby)) => standby.resume(&abandoned).await?,
-        (Change::Resume(_), None) => bail!("it has its data. Look at its status"),
         (_, Some(_)) => bail!("this is a standby: give the endpoints of the primary"),
         (Change::Promote(request), None) => {
             let own = status(&shared).await?;
@@ -452,11 +450,8 @@ fn find_write_refusal(shared: &Shared) -> Option<String> {
 async fn check_demotion(shared: &Shared, successor: &str) -> anyhow::Result<Option<String>> {
     let (own, answers) = (status(shared).await?, shared.site.remote.ask().await);
     let others: Vec<_> = answers.statuses.iter().map(|(_, status)| status).collect();
-    // `fence` answers a repeated request, and one for this site. A standby up to 0.2.10 sends this one in its promotion.
-    if own.role() != SiteRole::Primary
-        || own.site == successor
-        || others.iter().any(|other| other.is_promoting)
-    {
+    // `fence` answers a repeated request, and one for this site.
+    if own.role() != SiteRole::Primary || own.site == successor {
         return Ok(None);
     }
     // A member that has just started, or lacks the site's name, has not heard of its neighbours' settings.

@@ -34,6 +34,12 @@ fn wait_for_problem(site: &Site, text: &str) {
     });
 }
 
+/// Waits until a standby reports that its primary has another history, in words and in the field for programs.
+fn wait_for_other_history(standby: &Site) {
+    wait_for_problem(standby, "another history");
+    standby.wait_for_all(|status| status["needsRejoin"] == true);
+}
+
 fn wait_until_green(site: &Site) {
     wait_until("a green status", || site.run("standby status").code == 0);
 }
@@ -151,20 +157,6 @@ fn fill_until_truncated(folder: &Path, site: &Site) {
     });
 }
 
-/// Stops a member that has rejoined, and leaves it as a release up to 0.2.10 did if the primary was lost in the download.
-fn leave_without_copy(folder: &Path, site: &mut Site, number: usize) {
-    site.servers[number].kill();
-    let data = folder.join(format!("{}{number}", site.name));
-    fs::remove_dir_all(data.join("member")).unwrap();
-    let record = data.join("cairn-site.json");
-    let text = fs::read_to_string(&record).unwrap();
-    fs::write(
-        record,
-        text.replace(r#""hasKeptData":false"#, r#""hasKeptData":true"#),
-    )
-    .unwrap();
-}
-
 fn abandon(cluster_id: &str) -> String {
     format!("standby promote --abandon={cluster_id}")
 }
@@ -200,7 +192,7 @@ fn new_history_never_passes_for_a_gap() {
     east.servers[0].restart();
     fill_until_truncated(folder.path(), &east);
     west.servers[0].relaunch();
-    wait_for_problem(&west, "another history");
+    wait_for_other_history(&west);
     east.run_ok(&back_up);
     assert_eq!(
         fs::read_dir(format!("{}/v1", east.archive()))
@@ -233,7 +225,7 @@ fn restore_shows_in_the_archive_and_its_revisions_are_skipped() {
     assert_eq!(cluster_id(&east), cluster_id(&west));
     east.run_ok("put key new");
     let _archiver = east.start_archiver();
-    wait_for_problem(&west, "another history");
+    wait_for_other_history(&west);
 
     west.run_ok(&abandon(&cluster_id(&west)));
     assert!(revision(&west) > 2 * BILLION);
@@ -328,7 +320,7 @@ fn second_forced_promotion_of_one_copy_does_not_pass_for_the_first() {
     fill_until_truncated(folder.path(), &west);
     assert_success(etcdctl(&west, &format!("compact {}", revision(&west))));
     north.servers[0].relaunch();
-    wait_for_problem(&north, "another history");
+    wait_for_other_history(&north);
     assert_eq!(cluster_id(&north), cluster_id(&west));
     assert_eq!(read(&north, "key"), "precious");
 }
@@ -718,7 +710,7 @@ fn primary_on_an_old_disk_does_not_replace_the_copy() {
     east.servers[0].kill();
     east.servers[0].restart();
     west.servers[0].relaunch();
-    wait_for_problem(&west, "another history");
+    wait_for_other_history(&west);
     assert_eq!(read(&west, "key"), "precious");
 }
 

@@ -219,21 +219,11 @@ fn users_and_leases_survive_a_switchover_with_tls() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "runs an earlier release: make full SHARD=releases"]
 async fn released_sites_are_upgraded_under_load_and_switched_over() {
-    upgrade_and_switch_over(previous::newest()).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "runs an earlier release: make full SHARD=releases"]
-async fn sites_without_histories_are_upgraded_under_load_and_switched_over() {
-    upgrade_and_switch_over(previous::BEFORE_HISTORIES).await;
-}
-
-async fn upgrade_and_switch_over(release: previous::Release) {
     let folder = tempfile::tempdir().unwrap();
     let members = RefCell::new(Vec::new());
     let (mut east, mut west) = start_pair(folder.path(), 3, &[], |member| {
         members.borrow_mut().push(member.clone());
-        member.with_kind(Kind::CairnRelease(release))
+        member.with_kind(Kind::CairnRelease(previous::newest()))
     });
     let members = members.into_inner();
     let both = LoadOnBoth::start(&east, &west).await;

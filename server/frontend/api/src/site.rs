@@ -1,8 +1,6 @@
 //! The Site service shows and changes the roles of a primary and its standby. etcd does not have it.
 
-use proto::cairnpb::{
-    SiteChange, SiteChanged, SiteStatus, SiteStatusRequest, site_change::Change, site_server::Site,
-};
+use proto::cairnpb::{SiteChange, SiteChanged, SiteStatus, SiteStatusRequest, site_server::Site};
 use tonic::{Request, Response, Status};
 
 use crate::{MaintenanceBackend, caller::Caller, status};
@@ -39,10 +37,8 @@ impl<B: MaintenanceBackend> Site for SiteService<B> {
     }
 
     async fn change(&self, request: Request<SiteChange>) -> Result<Response<SiteChanged>, Status> {
-        // A standby without a copy has no users, and so cannot check the caller. Its kept data brings its own.
-        if self.backend.member_state().lacks_copy
-            && !matches!(request.get_ref().change, Some(Change::Resume(_)))
-        {
+        // A standby without a copy has no users, and so cannot check the caller.
+        if self.backend.member_state().lacks_copy {
             return Err(Status::failed_precondition(state::Error::NoCopy.text()));
         }
         let change = request.into_inner().change;

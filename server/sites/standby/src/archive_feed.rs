@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use archive::{Archive, Heartbeat, HeartbeatObject, History, LogName, plan};
-use process::format_error;
 use proto::cairnpb::{LogObject, Position};
 use state::journal::position;
 
@@ -12,6 +11,7 @@ use crate::{
     Standby,
     feed::{Next, replaced_error},
     now,
+    problem::Problem,
     remote::within_timeout,
     standby::Fatal,
 };
@@ -31,7 +31,7 @@ const MAX_LOWER_BEATS: u32 = 3;
 #[derive(Default)]
 pub(crate) struct Polls {
     cursor: Option<Cursor>,
-    last: Option<(Result<Next, String>, Instant)>,
+    last: Option<(Result<Next, Problem>, Instant)>,
 }
 
 /// Where the next log objects are listed.
@@ -58,12 +58,12 @@ impl Standby {
             && Instant::now() < *due
             && !self.is_held()
         {
-            return result.clone().map_err(anyhow::Error::msg);
+            return Ok(result.clone()?);
         }
         let polled = self.poll_archive(&mut polls.cursor).await;
         let (result, pause) = match &polled {
             Ok(next) => (Ok(*next), polls.cursor.as_ref().map(|cursor| cursor.pause)),
-            Err(error) => (Err(format_error(error)), None),
+            Err(error) => (Err(Problem::of(error)), None),
         };
         polls.last = Some((result, Instant::now() + pause.unwrap_or(IDLE_INTERVAL)));
         polled
@@ -115,7 +115,7 @@ impl Standby {
         if cursor.lower_beats >= MAX_LOWER_BEATS {
             // Once the primary has overtaken the copy, its entries could pass for a gap.
             self.update_record(|following| following.has_diverged = true)?;
-            bail!(self.describe_other_history("the archive"));
+            bail!(self.other_history("the archive"));
         }
         if is_idle || end > earlier_end {
             cursor.confirmed_at = Instant::now();
@@ -230,7 +230,7 @@ impl Standby {
                 read => read?,
             };
             if position_in(&object, end.index) != Some(end) {
-                bail!(self.describe_other_history("the archive"));
+                bail!(self.other_history("the archive"));
             }
             self.take_entries(object.entries, &object.moments).await?;
             self.progress.lock().last_contact = Some(Instant::now());

@@ -288,9 +288,7 @@ impl Standby {
         let sender = answers
             .iter()
             .find(|(member, _)| member.endpoint == progress.journal_endpoint);
-        if let Some((_, status)) = sender.or(answers.first())
-            && status.clock > 0
-        {
+        if let Some((_, status)) = sender.or(answers.first()) {
             let (least, most) = (status.clock - now(), status.clock - asked_at);
             progress.clock_lead_millis = progress.clock_lead_millis.max(least).min(most);
         }
@@ -310,13 +308,11 @@ impl Standby {
             "it is not among the members that a promotion would have: stop it, or {advice}"
         );
         let reports = self.check_not_promoted(&members).await?;
-        for member @ FirstMember { name, .. } in &members {
+        for FirstMember { name, .. } in &members {
             let Some(report) = reports.iter().find(|own| own.status.member == *name) else {
-                ensure!(
-                    self.is_earlier_release(member).await,
+                bail!(
                     "member {name} does not answer at its peer URL. If it was replaced, {advice}"
                 );
-                continue;
             };
             ensure!(
                 report.status.role() == SiteRole::Standby,
@@ -328,13 +324,6 @@ impl Standby {
             );
         }
         Ok(())
-    }
-
-    /// Before 0.2.5, a member reports only during a promotion.
-    async fn is_earlier_release(&self, member: &FirstMember) -> bool {
-        let serves = async |path| self.peers.get(&member.peer_urls, path).await.is_some();
-        let lacks_report = async { serves("/version").await && !serves(REPORT_PATH).await };
-        timeout(PEER_TIMEOUT, lacks_report).await == Ok(true)
     }
 
     /// Replaces the list from the time of the demotion, once all members in `--initial-cluster` run with that very flag.

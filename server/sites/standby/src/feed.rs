@@ -22,7 +22,13 @@ use tokio::time::{sleep, timeout};
 use tonic::Code;
 use tracing::info;
 
-use crate::{Answer, Standby, archive_feed::Polls, describe, digest, standby::Fatal};
+use crate::{
+    Answer, Standby,
+    archive_feed::Polls,
+    describe, digest,
+    problem::{Conflict, Problem},
+    standby::Fatal,
+};
 
 /// The name of the other feed than [`JOURNAL`].
 pub(crate) const ARCHIVE: &str = "archive";
@@ -79,8 +85,8 @@ impl Standby {
     async fn run_round(&self, rounds: &mut Rounds) -> anyhow::Result<()> {
         let mut problems = Vec::new();
         let mut note = |error: anyhow::Error| {
-            problems.push(format_error(&error));
             ensure!(!error.is::<Fatal>(), error);
+            problems.push(error);
             Ok(())
         };
         let primary = match self.find_primary().await {
@@ -128,30 +134,14 @@ impl Standby {
         }
 
         if self.remote.members.is_none() && !self.remote.has_archive() {
-            problems.push("this member knows no primary: start it with --cairn-remote".to_owned());
+            problems.push(anyhow!(
+                "this member knows no primary: start it with --cairn-remote"
+            ));
         }
-        if !problems.is_empty() {
-            problems.extend(self.name_kept_data().await);
-            bail!(problems.join("; "));
-        }
+        ensure!(problems.is_empty(), Problem::of_all(&problems));
         self.report(None);
         sleep(RETRY_DELAY).await;
         Ok(())
-    }
-
-    /// The way back of a site that has set its data aside for a copy that does not come.
-    async fn name_kept_data(&self) -> Option<String> {
-        let kept = self.find_kept_data()?;
-        let neighbours = self.ask_neighbours().await;
-        neighbours.iter().all(|status| status.index == 0).then(|| {
-            format!(
-                "if the primary is gone, and no member of this site has a copy, 'cairn standby promote --abandon {}' \
-                 serves the older data in {}{}",
-                kept.abandons,
-                self.paths.folder.display(),
-                kept.suffix
-            )
-        })
     }
 
     /// The members of the followed cluster that answer. Without `--cairn-remote` there are none.
@@ -219,13 +209,14 @@ impl Standby {
                 self.replace_copy(keep_data).await?;
                 return std::future::pending().await;
             }
-            Some((Fork { site, revision, .. }, Relation::Ahead)) => bail!(
-                "site {site} was promoted at revision {revision}, and this copy may have later writes. Save them, and run 'cairn standby rejoin'"
-            ),
-            None => bail!(
-                "the other site has cluster {cluster_id}, which does not continue this copy of cluster {source}. \
-                 If it is the right one, 'cairn standby rejoin' replaces the copy"
-            ),
+            Some((fork, Relation::Ahead)) => bail!(Conflict::LaterWrites {
+                site: fork.site.clone(),
+                revision: fork.revision,
+            }),
+            None => bail!(Conflict::OtherCluster {
+                found: cluster_id.to_owned(),
+                followed: source,
+            }),
         };
         info!(
             "cluster-id" = cluster_id,
@@ -267,7 +258,7 @@ impl Standby {
                     })?;
                     return Ok(Some(journal));
                 }
-                Ok(_) => errors.push(format!("{endpoint} leads to more than one cluster")),
+                Ok(_) => errors.push(anyhow!("{endpoint} leads to more than one cluster")),
                 Err(error) if error.code() == Code::OutOfRange && may_continue => {}
                 Err(error)
                     if matches!(error.code(), Code::OutOfRange | Code::FailedPrecondition) =>
@@ -276,13 +267,13 @@ impl Standby {
                     if error.code() == Code::FailedPrecondition {
                         self.update_record(|following| following.has_diverged = true)?;
                     }
-                    errors.push(self.describe_other_history(endpoint));
+                    errors.push(self.other_history(endpoint).into());
                 }
-                Err(error) => errors.push(describe_status(member, &error)),
+                Err(error) => errors.push(anyhow!(describe_status(member, &error))),
             }
         }
         // One member may only lack a leader, while the others have truncated their logs.
-        ensure!(errors.len() < primary.len(), errors.join("; "));
+        ensure!(errors.len() < primary.len(), Problem::of_all(&errors));
         Ok(None)
     }
 
@@ -292,7 +283,7 @@ impl Standby {
         if !history::ids(&own).is_empty() {
             return own;
         }
-        // After a forced promotion, the entry with the ID may be delayed. A primary before 0.2.7 logs none.
+        // After a forced promotion, the entry with the ID may be delayed. A stored state may lack it for good.
         let adopted = self.following().histories;
         let has_ids = |ids| adopted.iter().any(|own| history::is_same(ids, &own.ids));
         let is_related = own.first().is_none_or(|first| has_ids(&first.ids));
@@ -315,10 +306,7 @@ impl Standby {
         source: &str,
     ) -> anyhow::Result<()> {
         let continues = history::continues(histories, &self.histories(), index);
-        ensure!(
-            continues != Some(false),
-            self.describe_other_history(source)
-        );
+        ensure!(continues != Some(false), self.other_history(source));
         Ok(())
     }
 
@@ -330,27 +318,24 @@ impl Standby {
     ) -> anyhow::Result<()> {
         let last = self.applied().max(self.log.extent().last_index());
         self.check_history(histories, last, source)?;
-        ensure!(
-            !self.following().has_diverged,
-            self.describe_other_history(source)
-        );
+        ensure!(!self.following().has_diverged, self.other_history(source));
         // After a switchover the history has the cluster's ID. That does not come from flags, so it is proof by itself.
         let own = self.histories();
         ensure!(
             history::may_replace(histories, &own, last)
                 || history::ids(&own).contains(&self.source()),
-            "{source} does not say which history it has, so this member keeps its copy. Upgrade the primary and its \
-             archiver, or run 'cairn standby rejoin'"
+            Conflict::UnknownHistory {
+                feed: source.to_owned()
+            }
         );
         Ok(())
     }
 
-    pub(crate) fn describe_other_history(&self, source: &str) -> String {
-        format!(
-            "{source} has another history than this copy: the primary was restored, or created again. If its data is the \
-             right one, 'cairn standby rejoin' replaces the copy. Otherwise 'cairn standby promote --abandon {}' serves the copy",
-            self.source()
-        )
+    pub(crate) fn other_history(&self, feed: &str) -> Conflict {
+        Conflict::OtherHistory {
+            feed: feed.to_owned(),
+            followed: self.source(),
+        }
     }
 
     /// Appends the entries of a journal until it fails.

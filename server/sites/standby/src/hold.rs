@@ -77,7 +77,8 @@ pub(crate) enum Goal {
     Peer(u64, Vec<String>),
 }
 
-/// The response to all requests but [`Request::Entries`].
+/// The response to all requests but [`Request::Entries`]. At [`REPORT_PATH`], a member that is no standby sends
+/// only `status`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Report {
@@ -91,8 +92,7 @@ pub(crate) struct Report {
     /// Why a cluster with it would accept no writes.
     pub refusal: Option<String>,
     pub has_migration_fence: bool,
-    /// `None` from a release before 0.2.5.
-    pub record: Option<Following>,
+    pub record: Following,
 }
 
 /// A member's part in an attempt.
@@ -212,7 +212,7 @@ impl Standby {
             initial_cluster: initial_cluster(&self.config),
             refusal: self.find_refusal(),
             has_migration_fence: find_migration_fence(&self.host.state()).is_some(),
-            record: Some(self.following()),
+            record: self.following(),
             ..Report::default()
         }
     }

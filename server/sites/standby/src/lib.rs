@@ -23,6 +23,7 @@ mod compare;
 mod feed;
 mod hold;
 mod log;
+mod problem;
 mod promote;
 mod rejoin;
 mod remote;

@@ -407,13 +407,8 @@ impl Attempt<'_> {
         // A call that times out may still take effect.
         self.owns_fence = status.role() == SiteRole::Primary;
         let members = members.with_call_timeout(HOLD_TIMEOUT / 3);
-        let ask_for = |change| members.change_site(member, change);
-        let mut fenced = ask_for(Change::TakeOver(standby.site().into())).await;
-        // A primary up to 0.2.10 knows only the request of a demotion, and makes no checks for it.
-        if matches!(&fenced, Err(error) if error.code() == Code::InvalidArgument) {
-            fenced = ask_for(Change::Fence(standby.site().into())).await;
-        }
-        match fenced {
+        let take_over = Change::TakeOver(standby.site().into());
+        match members.change_site(member, take_over).await {
             Ok(changed) => Ok(Fencing::Raised(changed.status.unwrap_or_default().token)),
             Err(error) if error.code() == Code::AlreadyExists => {
                 self.owns_fence = false;
@@ -551,7 +546,7 @@ impl Attempt<'_> {
             ..self.blank_fork()
         };
         if is_forced {
-            fork.used_revision = self.used_revision_above(status.revision)?;
+            fork.used_revision = self.used_revision_above(status.revision);
         }
         // A restore can have the ID of its ancestor, and end at the same index. Its successor would then pass for the
         // ancestor's. The new log begins far after the fork, so the next index serves as well.

@@ -211,17 +211,8 @@ impl Remote {
     /// The primary that has last written to the other site's archive. `current_at` is the time of its heartbeat.
     pub async fn ask_archive(&self) -> Option<SiteStatus> {
         let (history, beat) = self.current_history().await.ok()?;
-        if beat.is_fenced {
-            return None;
-        }
-        // Before 0.2.7, only the promotion names the site.
-        let fork = beat
-            .forks
-            .last()
-            .filter(|fork| beat.site.is_empty() && fork.cluster_id == history.cluster_id);
-        let site = fork.map_or(beat.site, |fork| fork.site.clone());
-        (!site.is_empty()).then(|| SiteStatus {
-            site,
+        (!beat.is_fenced && !beat.site.is_empty()).then(|| SiteStatus {
+            site: beat.site,
             rival: beat.rival,
             cluster_id: history.cluster_id,
             revision: beat.revision,
@@ -286,7 +277,7 @@ impl Remote {
     /// Checks that the older data of `own_site` would replace no primary that serves. Returns the other site's answers.
     pub(crate) async fn check_gone(&self, own_site: &str) -> anyhow::Result<SiteStatuses> {
         let answers = self.ask().await;
-        check_not_serving(&answers, "Run 'cairn standby rejoin' here")?;
+        check_not_serving(&answers)?;
         if answers.statuses.is_empty()
             && let Some(other) = self.wait_for_heartbeat().await
         {
@@ -352,13 +343,13 @@ pub fn is_recent(time: i64) -> bool {
     crate::now().saturating_sub(time) < RECENT_MILLIS
 }
 
-/// Fails if the other site has a primary, which older data must not replace. `advice` says what to do instead.
-pub(crate) fn check_not_serving(answers: &SiteStatuses, advice: &str) -> anyhow::Result<()> {
+/// Fails if the other site has a primary, which older data must not replace.
+fn check_not_serving(answers: &SiteStatuses) -> anyhow::Result<()> {
     check_no_refusal(answers)?;
     for (_, other) in &answers.statuses {
         ensure!(
             other.role() != SiteRole::Primary || !other.has_leader,
-            "site {} serves, and all its writes would be lost. {advice}, or stop that site first",
+            "site {} serves, and all its writes would be lost. Run 'cairn standby rejoin' here, or stop that site first",
             other.site
         );
     }

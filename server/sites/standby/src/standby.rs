@@ -11,7 +11,7 @@ use archive::KeysHash;
 use config::Config;
 use datadir::{
     DataPaths, create_private_folder, received,
-    role::{Following, KeptData, Record, find_kept_data},
+    role::{Following, Record},
 };
 use engine::RocksEngine;
 use parking_lot::Mutex;
@@ -26,8 +26,8 @@ use tonic::async_trait;
 use tracing::{info, warn};
 
 use crate::{
-    Log, Rejoin, Remote, State, ask_neighbours, check::Checks, hold::Hold,
-    remote::check_not_serving, role::remove_draft, times::Times,
+    Log, Rejoin, Remote, State, ask_neighbours, check::Checks, hold::Hold, problem::Problem,
+    role::remove_draft, times::Times,
 };
 
 /// The node that serves a standby's state, and applies entries to it.
@@ -84,7 +84,7 @@ pub(crate) struct Progress {
     pub compared_for_base: Option<(i64, u64)>,
     /// How far the log was searched for this site's fence, and whether it is raised there. The next attempt continues.
     pub fence_search: (u64, bool),
-    pub problem: String,
+    pub problem: Problem,
     pub checks: Checks,
     pub failed_promotion: Option<Promote>,
     pub promotion_failure: String,
@@ -113,8 +113,6 @@ pub struct Standby {
     pub(crate) control: watch::Sender<Control>,
     pub(crate) hold: Mutex<Option<Hold>>,
     pub(crate) started_at: Instant,
-    /// As in the record. A command waits for the status to change, which it must not before the restart.
-    has_kept_data: bool,
 }
 
 impl Standby {
@@ -171,7 +169,6 @@ impl Standby {
             peers,
             log,
             source: Mutex::new(following.source.clone()),
-            has_kept_data: following.has_kept_data,
             following: Mutex::new(Some(following)),
             progress: Mutex::default(),
             control: watch::Sender::default(),
@@ -243,29 +240,6 @@ impl Standby {
     pub(crate) fn has_returned(&self) -> bool {
         let following = self.following();
         following.has_returned && following.has_diverged
-    }
-
-    /// The data that an earlier release has set aside, while the member has no copy.
-    pub(crate) fn find_kept_data(&self) -> Option<KeptData> {
-        (self.applied() == 0 && self.has_kept_data).then(|| find_kept_data(&self.config))?
-    }
-
-    /// Gives up waiting for a copy of the cluster `abandoned`, and restarts with that data in its earlier role.
-    ///
-    /// # Errors
-    /// It has a copy or no such data, a primary serves, or the disk fails.
-    pub async fn resume(&self, abandoned: &str) -> anyhow::Result<()> {
-        check_not_serving(&self.remote.ask().await, "Wait for the copy")?;
-        self.check_restart().await?;
-        ensure!(!self.is_held(), "a promotion is in progress");
-        let kept = self
-            .find_kept_data()
-            .filter(|kept| kept.abandons == abandoned);
-        let kept = kept.context(
-            "it has a copy, or no earlier release has left it without one. To go back to kept data, stop it, and swap \
-             the folders member and member.superseded",
-        )?;
-        self.restart_as(&Record::Resuming(kept.suffix))
     }
 
     pub(crate) fn site(&self) -> &str {
@@ -349,10 +323,13 @@ impl Standby {
 
     /// Sets or clears the reason why the member cannot follow. It is logged once.
     pub(crate) fn report(&self, problem: Option<&anyhow::Error>) {
-        let problem = problem.map(format_error).unwrap_or_default();
+        let problem = problem.map(Problem::of).unwrap_or_default();
         let mut progress = self.progress.lock();
-        if !problem.is_empty() && problem != progress.problem {
-            warn!(problem, "the standby cannot follow as it should; retrying");
+        if !problem.text.is_empty() && problem != progress.problem {
+            warn!(
+                problem = problem.text,
+                "the standby cannot follow as it should; retrying"
+            );
         }
         progress.problem = problem;
     }

@@ -85,15 +85,12 @@ impl Standby {
         if self.config.guard.is_none() {
             status.members = self.members();
         }
-        let kept_for = self.find_kept_data().map(|kept| kept.abandons);
-        status.kept_for = kept_for.unwrap_or_default();
         status.has_returned = self.has_returned();
         // The advice of a feed is wrong for a member that its own site has left behind.
         let successor = following.successor;
         if successor.is_some_and(|fork| fork.site == status.site) && !status.problem.is_empty() {
             status.problem = format!("{}. Its feed: {}", status.obstacle, status.problem);
         }
-        status.needs_rejoin = Some(status.problem.contains(contract::REJOIN_ADVICE));
         Ok(status)
     }
 
@@ -121,7 +118,8 @@ impl Standby {
             differs: progress.differs,
             is_loading: progress.is_loading || self.remote.is_rejoining(),
             is_promoting,
-            problem: progress.problem.clone(),
+            problem: progress.problem.text.clone(),
+            needs_rejoin: Some(progress.problem.needs_rejoin),
             failed_promotion: progress.failed_promotion.clone(),
             promotion_failure: progress.promotion_failure.clone(),
             ..status

@@ -100,15 +100,11 @@ pub fn descends_from(own: &SiteStatus, fork: &Fork) -> bool {
     forks.any(|own| own.cluster_id == fork.cluster_id)
 }
 
-/// Whether a member is a standby with data that it has copied.
-fn has_copy(own: &SiteStatus) -> bool {
-    own.role() == SiteRole::Standby && own.index > 0 && !own.has_returned
-}
-
 /// Whether a member has a copy of this cluster, or of a later one.
 pub fn has_copy_of(own: &SiteStatus, cluster_id: &str) -> bool {
     let mut ancestors = own.forks.iter().map(|fork| &fork.cluster_id);
-    has_copy(own) && (own.cluster_id == cluster_id || ancestors.any(|id| id == cluster_id))
+    let has_copy = own.role() == SiteRole::Standby && own.index > 0 && !own.has_returned;
+    has_copy && (own.cluster_id == cluster_id || ancestors.any(|id| id == cluster_id))
 }
 
 /// The successor that `own` would replace by this promotion, if that is the return of a former primary.
@@ -126,16 +122,6 @@ pub fn find_abandoned(own: &SiteStatus, request: &Promote) -> Option<Fork> {
         _ => own.successor.clone()?,
     };
     (request.way == Some(Way::Abandon(successor.cluster_id.clone()))).then_some(successor)
-}
-
-/// Whether `own` must go back to the data that it has set aside, before its `site` can abandon this cluster. Any copy
-/// that a standby has loaded since is newer.
-pub fn needs_kept_data<'a>(
-    own: &SiteStatus,
-    site: impl IntoIterator<Item = &'a SiteStatus>,
-    abandoned: &str,
-) -> bool {
-    !own.kept_for.is_empty() && own.kept_for == abandoned && !site.into_iter().any(has_copy)
 }
 
 /// Decides between two primaries that no promotion connects, because one was restored or created again. An outdated
@@ -322,7 +308,7 @@ mod tests {
         let index = first_entry(&fork).index();
         assert!(!history::may_replace(&second, &first, index + 1));
 
-        // A standby before 0.2.7 has one history, with both IDs.
+        // A stored copy may have one history, with both IDs.
         let mut copy = first[..1].to_vec();
         assert!(history::may_replace(&first, &copy, index));
         history::name(&mut copy, 1);

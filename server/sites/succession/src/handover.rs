@@ -135,7 +135,7 @@ mod tests {
                 |_, west| west.obstacle = "the archiver is silent".into(),
                 [true, true],
             ),
-            (|east, _| east.knows_other_site = None, [true, true]),
+            (|_, west| west.needs_rejoin = Some(true), [false, false]),
             (|_, west| west.lag_millis = 5000, [false, true]),
             (|_, west| west.feed = "archive".into(), [false, true]),
             (|_, west| west.compared_revision = 0, [false, true]),

@@ -1,7 +1,7 @@
 //! The identity of a history. A cluster ID comes from flags, so a cluster that is restored or created again keeps it.
 //!
 //! A member names its history when a standby or an archiver needs that. The entry is a request to list alarms, which
-//! changes nothing in etcd. A member of an earlier release misses the name, and adds another after its upgrade.
+//! changes nothing in etcd. A member whose stored state lacks the name adds another.
 
 use proto::{
     cairnpb::History,

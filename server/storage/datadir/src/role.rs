@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use succession::fork::first_revision;
 
 use crate::{
-    DataPaths, create_private_folder, failure::Damaged, has_data, paths::MEMBER_FOLDER,
-    read_small_file, sync_folder, write_synced,
+    DataPaths, create_private_folder, failure::Damaged, has_data, read_small_file, sync_folder,
+    write_synced,
 };
 
 /// The file with a role in a pair of sites. It is beside the folder `member`, because some changes remove that. Such
@@ -63,7 +63,8 @@ pub enum Record {
         /// What it knows about the new copy.
         following: Following,
     },
-    /// It has no copy, and goes back to the folders whose names end with this, and to their role.
+    /// It has no copy, and goes back to the folders whose names end with this, and to their role. Only stored records
+    /// have it.
     Resuming(String),
 }
 
@@ -116,7 +117,7 @@ pub struct Following {
     pub was_stopped: bool,
     /// Whether the cluster has shown another log than the copy's. After a truncation, that could pass for a gap.
     pub has_diverged: bool,
-    /// The identity of the copy if its state has none, because an earlier release has applied the naming entry.
+    /// The identity of the copy if its state has none: the naming entry is delayed, or left no trace in a stored state.
     pub histories: Vec<History>,
     /// A revision far above the copy's that was seen at the other site, or 0.
     pub used_revision: i64,
@@ -124,8 +125,6 @@ pub struct Following {
     pub successor: Option<Fork>,
     /// Whether it has begun with the data of its own former cluster.
     pub has_returned: bool,
-    /// Whether a release up to 0.2.10 has set its data aside before it had a new copy.
-    pub has_kept_data: bool,
 }
 
 impl Following {
@@ -221,32 +220,6 @@ pub fn match_record_to_data(config: &Config) -> anyhow::Result<()> {
     changed
         .and_then(|()| sync_folder(&config.data_dir))
         .with_context(|| format!("could not change {}", path.display()))
-}
-
-/// Earlier data of a member that can take the place of the folder `member` again.
-pub struct KeptData {
-    /// What the names of its folders end with.
-    pub suffix: String,
-    /// The cluster that a forced promotion of that data abandons.
-    pub abandons: String,
-}
-
-/// The data that the member has set aside last.
-pub fn find_kept_data(config: &Config) -> Option<KeptData> {
-    let entries = fs::read_dir(&config.data_dir).ok()?.flatten();
-    let kept = entries.filter_map(|entry| {
-        let name = entry.file_name();
-        let suffix = name.to_str()?.strip_prefix(MEMBER_FOLDER)?.to_owned();
-        let record = fs::metadata(entry.path().join(SITE_FILE)).ok()?;
-        (!suffix.is_empty()).then_some((record.modified().ok()?, suffix, entry.path()))
-    });
-    let (_, suffix, folder) = kept.max()?;
-    let abandons = match read_file(&folder, SITE_FILE, "").ok()?? {
-        Record::Superseded(successor) => successor.cluster_id,
-        Record::Standby(following) => following.source,
-        _ => return None,
-    };
-    Some(KeptData { suffix, abandons })
 }
 
 fn read_file<T: DeserializeOwned>(

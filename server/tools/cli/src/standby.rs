@@ -19,9 +19,9 @@ use proto::cairnpb::{
 use serde_json::json;
 use succession::{
     agreement::{check_one_cluster, majority, roll_of},
-    fork::{find_abandoned, first_revision, has_copy_of, needs_kept_data},
+    fork::{find_abandoned, first_revision, has_copy_of},
     handover::{Handover, JOURNAL},
-    text::{describe_lag, find_problem, format_time, role_name},
+    text::{describe_lag, find_problem, role_name},
 };
 use tokio::time::{Instant, sleep};
 
@@ -165,8 +165,6 @@ async fn promote(
     {
         bail!("nothing was changed: {split}, or name the members with --members");
     }
-    let resumed = resume_kept_data(members, answers, &request).await?;
-    let answers = resumed.as_ref().unwrap_or(answers);
 
     let (member, first) = &answers.statuses[0];
     let is_empty = |(_, status): &(Member, SiteStatus)| {
@@ -224,54 +222,6 @@ fn find_split(answers: &SiteStatuses) -> Option<String> {
     })
 }
 
-/// Takes a site that an earlier release has left without any copy back to the data that it has set aside. Returns the
-/// statuses afterwards, if it does.
-async fn resume_kept_data(
-    members: &Members,
-    answers: &SiteStatuses,
-    request: &Promote,
-) -> anyhow::Result<Option<SiteStatuses>> {
-    let Some(Way::Abandon(abandoned)) = &request.way else {
-        return Ok(None);
-    };
-    let site = answers.statuses.iter().map(|(_, status)| status);
-    let resumes = |status: &SiteStatus| needs_kept_data(status, site.clone(), abandoned);
-    let Some(first) = site.clone().find(|status| resumes(status)) else {
-        return Ok(None);
-    };
-    let listed = new_members(first, request);
-    ensure!(
-        !listed.is_empty(),
-        "these members have an operator: run 'kubectl cairn promote'"
-    );
-    let absent = listed
-        .iter()
-        .find(|listed| site.clone().all(|status| status.member != listed.name));
-    if let Some(FirstMember { name, .. }) = absent {
-        bail!(
-            "member {name} may have a copy, and nothing was changed. Start it, and give its endpoint. If it is gone for \
-             good, or stays silent, name the others with --members. {}",
-            answers.errors.join("; ")
-        );
-    }
-
-    let resume = Change::Resume(abandoned.clone());
-    let restarted = restart_each(members, answers, &resume, resumes).await?;
-    eprintln!(
-        "Warning: no member had a copy, so they went back to the older data that they had set aside"
-    );
-    Ok(restarted)
-}
-
-/// The members that a promotion would have.
-fn new_members<'a>(status: &'a SiteStatus, request: &'a Promote) -> &'a [FirstMember] {
-    if request.members.is_empty() {
-        &status.members
-    } else {
-        &request.members
-    }
-}
-
 /// Makes each superseded or fenced member a standby with its own data. Returns the statuses afterwards, if there was one.
 async fn restart_superseded(
     members: &Members,
@@ -283,7 +233,11 @@ async fn restart_superseded(
     // A member leaves its cluster for good, and the others may have more of its data.
     let mut statuses = answers.statuses.iter().map(|(_, status)| status);
     if let Some(status) = statuses.find(|status| is_returning(status)) {
-        let listed = new_members(status, request);
+        let listed = if request.members.is_empty() {
+            &status.members
+        } else {
+            &request.members
+        };
         let answers_as = |listed: &&FirstMember| {
             answers
                 .statuses
@@ -297,26 +251,11 @@ async fn restart_superseded(
             listed.len()
         );
     }
-    restart_each(
-        members,
-        answers,
-        &Change::Promote(request.clone()),
-        is_returning,
-    )
-    .await
-}
 
-/// Sends a change to the members that must restart before a promotion, and waits until none must any more.
-async fn restart_each(
-    members: &Members,
-    answers: &SiteStatuses,
-    change: &Change,
-    must_restart: impl Fn(&SiteStatus) -> bool,
-) -> anyhow::Result<Option<SiteStatuses>> {
     let waiting: Vec<_> = answers
         .statuses
         .iter()
-        .filter(|(_, status)| must_restart(status))
+        .filter(|(_, status)| is_returning(status))
         .collect();
     if waiting.is_empty() {
         return Ok(None);
@@ -324,7 +263,7 @@ async fn restart_each(
     for (member, _) in waiting {
         let changed = members
             .with_call_timeout(CHANGE_TIMEOUT)
-            .change_site(member, change.clone())
+            .change_site(member, Change::Promote(request.clone()))
             .await;
         changed.map_err(|error| anyhow!(describe_status(member, &error)))?;
     }
@@ -335,16 +274,10 @@ async fn restart_each(
         let ready = current
             .statuses
             .iter()
-            .filter(|(_, status)| !must_restart(status));
+            .filter(|(_, status)| !is_returning(status));
         if ready.count() >= answers.statuses.len() {
             return Ok(Some(current));
         }
-        // Kept data has its own users.
-        ensure!(
-            answers.is_login_refused || !current.is_login_refused,
-            "{}. Repeat the command with the login of root",
-            current.errors.join("; ")
-        );
         ensure!(
             Instant::now() < deadline,
             "not all members have restarted. Look at their logs, and repeat the command. {}",
@@ -373,7 +306,7 @@ fn describe_promotion(fork: &Fork) -> String {
             "It has all writes up to revision {revision}, and all that were acknowledged before {}. Later ones are lost.\n\
              Its revisions begin at {}, so clients read everything again.\n\
              {advice}",
-            format_time(fork.current_at),
+            units::format_millis(fork.current_at).unwrap_or_else(|| "an unknown time".to_owned()),
             first_revision(fork)
         )
     } else {

@@ -155,33 +155,6 @@ fn repeated_return_does_not_replace_a_successor_that_is_back() {
 }
 
 #[test]
-fn outdated_member_does_not_return_without_the_data_that_others_have_kept() {
-    let folder = tempfile::tempdir().unwrap();
-    let (mut east, mut west, _link) = start_cut_pair(folder.path());
-    east.servers[0].kill();
-    let others = east.client_of(1..3);
-    wait_until("a write", || others.run("put key east").code == 0);
-    let way_back = promote_west(&west);
-    others.wait_for_all(|status| status["role"] == "superseded");
-    for number in 1..3 {
-        rejoin(&east, number, &west);
-        leave_without_copy(folder.path(), &mut east, number);
-    }
-    east.servers[0].relaunch();
-    let first = east.client_of(0..1);
-    first.wait_for_all(|status| status["role"] == "superseded");
-    west.servers[0].kill();
-    wait_for_refusal(&east, &way_back, "nothing was changed");
-    fail_to_return(&east, 0, &way_back);
-
-    east.servers[1..].iter_mut().for_each(Server::relaunch);
-    east.wait_for_all(|status| status["role"] == "standby");
-    assert_fails(&first.run(&way_back), "has set data aside");
-    east.run_ok(&way_back);
-    assert_serves(&east, "east");
-}
-
-#[test]
 fn copy_is_not_given_up_for_a_primary_without_a_quorum() {
     let folder = tempfile::tempdir().unwrap();
     let (mut east, west, link) = start_cut_pair(folder.path());

@@ -4,33 +4,17 @@ use e2e::Member;
 
 use super::*;
 
-/// Waits until the status advises a promotion of the kept data, and returns that command.
-fn advised_promotion(site: &Site) -> String {
-    wait_for_problem(site, "serves the older data");
-    let advice = site.run("standby status").errors;
-    let mut quoted = advice.split('\'');
-    let command = quoted.find_map(|text| {
-        text.strip_prefix("cairn ")
-            .filter(|text| text.contains("--abandon"))
-    });
-    command.unwrap().to_owned()
-}
-
-/// Supersedes east, lets it rejoin as an earlier release would, and loses west before east has a copy.
-fn rejoin_without_copy(
-    folder: &Path,
-    adjust: impl Fn(Member) -> Member,
-    size: usize,
-) -> (Site, Site) {
+/// Supersedes east, which has two members, lets it rejoin, and loses west. Returns east, and the cluster ID of west.
+fn rejoin_and_lose_west(folder: &Path, adjust: impl Fn(Member) -> Member) -> (Site, String) {
     let [mut east, mut west] =
-        [("east", size), ("west", 1)].map(|(name, size)| Site::new(folder, name, size));
+        [("east", 2), ("west", 1)].map(|(name, size)| Site::new(folder, name, size));
     east.launch_with(&[west.remote_flag()], adjust);
     east.servers.iter_mut().for_each(Server::wait_ready);
     west.launch_standby(&[east.remote_flag()]);
     west.wait_until_following(&east, "journal");
     // Without a write that west lacks, east would become a standby by itself.
     west.servers[0].kill();
-    for number in 0..size {
+    for number in 0..2 {
         east.client_of(number..number + 1).run_ok("put key value");
     }
     east.servers.iter_mut().for_each(Server::kill);
@@ -40,98 +24,47 @@ fn rejoin_without_copy(
     east.wait_for_all(|status| status["role"] == "superseded");
     wait_until("a rejoin", || east.run("standby rejoin").code == 0);
     east.wait_until_following(&west, "journal");
+    (east, cluster_id(&west))
+}
 
-    west.servers[0].kill();
-    for number in 0..size {
-        leave_without_copy(folder, &mut east, number);
-        east.servers[number].relaunch();
+/// Only stored data has these records: a standby without a copy beside its kept data, and one that goes back to it.
+#[test]
+fn members_without_a_copy_go_back_to_their_kept_data() {
+    let folder = tempfile::tempdir().unwrap();
+    let log_flag = format!("--wal-dir={}", folder.path().join("east0-log").display());
+    let (mut east, lost) = rejoin_and_lose_west(folder.path(), |member| match member.name() {
+        "east0" => member.with_flags(vec![log_flag.clone()]),
+        _ => member,
+    });
+    let records = [
+        r#"{"resuming":".superseded"}"#.to_owned(),
+        format!(r#"{{"standby":{{"source":"{lost}","hasKeptData":true}}}}"#),
+    ];
+    for (number, record) in records.iter().enumerate() {
+        east.servers[number].kill();
+        let data = folder.path().join(format!("east{number}"));
+        fs::remove_dir_all(data.join("member")).unwrap();
+        fs::write(data.join("cairn-site.json"), record).unwrap();
     }
-    east.wait_for_all(|status| status["keptFor"] != "");
-    (east, west)
-}
 
-#[test]
-fn site_that_has_rejoined_serves_its_kept_data_when_the_primary_is_lost() {
-    let folder = tempfile::tempdir().unwrap();
-    let with_log_apart = |member: Member| {
-        let log = folder.path().join(format!("{}-log", member.name()));
-        member.with_flags(vec![format!("--wal-dir={}", log.display())])
-    };
-    let (east, _west) = rejoin_without_copy(folder.path(), with_log_apart, 3);
-    assert_fails(&east.run(&abandon("1234")), "no member has a copy");
+    east.servers[1].relaunch();
+    let second = east.client_of(1..2);
+    wait_for_problem(&second, "the member needs a new copy");
+    assert_eq!(second.statuses()[0]["needsRejoin"], false);
+    assert_fails(&second.run(&abandon(&lost)), "no member has a copy");
 
-    let promotion = advised_promotion(&east);
-    assert_fails(
-        &east.client_of(1..3).run(&promotion),
-        "member east0 may have a copy",
-    );
-
-    let outcome = east.run(&promotion);
-    assert!(
-        outcome.code == 0 && outcome.errors.contains("older data"),
-        "{outcome:?}"
-    );
-    east.wait_until_primary();
-    assert_eq!(read(&east, "key"), "value");
-    assert!(revision(&east) > 2 * BILLION);
-    east.run_ok("put key new");
-}
-
-#[test]
-fn kept_data_is_not_resumed_beside_a_primary() {
-    let folder = tempfile::tempdir().unwrap();
-    let (mut east, mut west) = rejoin_without_copy(folder.path(), |member| member, 1);
-    let promotion = advised_promotion(&east);
-
-    // A folder in the place of the download fails each try.
-    fs::create_dir(folder.path().join("east0/member/snap/primary.db")).unwrap();
-    west.servers[0].restart();
-    assert_fails(&east.run(&promotion), "Wait for the copy");
-    assert!(folder.path().join("east0/member.superseded").exists());
-
-    // The manual's other way back.
-    west.servers[0].kill();
-    east.servers[0].kill();
-    let data = folder.path().join("east0/member");
+    // The first member completes its record. The second one takes the manual's way back.
+    east.servers[1].kill();
+    let data = folder.path().join("east1/member");
     fs::remove_dir_all(&data).unwrap();
     fs::rename(data.with_extension("superseded"), data).unwrap();
-    east.servers[0].relaunch();
+    east.servers.iter_mut().for_each(Server::relaunch);
     east.wait_for_all(|status| status["role"] == "superseded");
-}
 
-#[test]
-fn data_that_was_kept_after_a_complete_copy_is_not_advised() {
-    let folder = tempfile::tempdir().unwrap();
-    let (east, mut west) = start_pair(folder.path(), 1, &[], |member| member);
-    west.run_ok("standby rejoin");
-    drop(east);
-    west.servers[0].kill();
-    fs::remove_dir_all(folder.path().join("west0/member")).unwrap();
-    west.servers[0].relaunch();
-    wait_for_problem(&west, "the member needs a new copy");
-    assert!(folder.path().join("west0/member.superseded").exists());
-    assert_eq!(west.statuses()[0]["keptFor"], "");
-}
-
-#[test]
-fn kept_data_is_promoted_only_by_its_root() {
-    let folder = tempfile::tempdir().unwrap();
-    let (mut east, mut west) = start_pair_with_password(folder.path(), "secret");
-    east.run_ok("put key value");
-    enable_auth(&mut east, &mut west, "secret");
-    west.wait_until_following(&east, "journal");
-    wait_until("a rejoin", || west.run("standby rejoin").code == 0);
-    drop(east);
-    leave_without_copy(folder.path(), &mut west, 0);
-    west.servers[0].relaunch();
-    let promotion = advised_promotion(&west);
-
-    let mut stranger = west.client_of(0..1);
-    stranger.client_flags.clear();
-    assert_fails(&stranger.run(&promotion), "user name is empty");
-    assert_eq!(west.statuses()[0]["role"], "standby");
-    west.run_ok(&promotion);
-    assert_eq!(read(&west, "key"), "value");
+    east.run_ok(&abandon(&lost));
+    assert!(revision(&east) > 2 * BILLION);
+    assert_eq!(read(&east, "key"), "value");
+    east.run_ok("put key new");
 }
 
 #[test]
@@ -149,27 +82,6 @@ fn standby_that_lags_behind_a_promotion_keeps_its_old_copy_beside_the_new_one() 
     north.wait_until_following(&west, "journal");
     assert!(folder.path().join("north0/member.superseded").exists());
     assert_eq!(read(&north, "other"), "value");
-}
-
-#[test]
-fn kept_data_is_not_advised_beside_a_member_with_a_copy() {
-    let folder = tempfile::tempdir().unwrap();
-    let [mut east, mut west] =
-        [("east", 1), ("west", 2)].map(|(name, size)| Site::new(folder.path(), name, size));
-    east.start_primary(&[west.remote_flag()]);
-    west.launch_standby(&[east.remote_flag()]);
-    west.wait_until_following(&east, "journal");
-    let first = west.client_of(0..1);
-    first.run_ok("standby rejoin");
-    west.wait_until_following(&east, "journal");
-
-    drop(east);
-    leave_without_copy(folder.path(), &mut west, 0);
-    west.servers[0].relaunch();
-    wait_for_problem(&first, "the member needs a new copy");
-    assert!(!first.run("standby status").errors.contains("older data"));
-    west.servers[1].kill();
-    wait_for_problem(&first, "serves the older data");
 }
 
 /// Demotes east, which then goes down. Returns the command with which it can return, and the token.
@@ -603,7 +515,7 @@ fn heartbeat_of_a_primary_on_an_old_disk_proves_nothing() {
     let written_at = jiff::Timestamp::now().as_millisecond();
     east.run_ok("put key not-west");
     west.servers[0].relaunch();
-    wait_for_problem(&west, "another history");
+    wait_for_other_history(&west);
     assert!(west.statuses()[0]["currentAt"].as_i64().unwrap() < written_at);
     assert_eq!(read(&west, "key"), "30");
 }

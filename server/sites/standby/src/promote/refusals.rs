@@ -1,13 +1,12 @@
 //! What an attempt refuses before its first change.
 
 use anyhow::{anyhow, ensure};
-use datadir::role::Following;
 use process::format_error;
 use proto::cairnpb::Fork;
 use succession::{
     Token,
     agreement::{Ballot, Outcome, decide},
-    fork::{first_revision, has_copy_of, is_same_standby, needs_kept_data},
+    fork::{first_revision, has_copy_of, is_same_standby},
     history,
     text::describe_newer_copy,
 };
@@ -74,14 +73,9 @@ impl Attempt<'_> {
             return Ok(());
         }
         for status in self.statuses() {
-            let member = &status.member;
             ensure!(
                 !has_copy_of(status, &self.source),
-                describe_newer_copy(member)
-            );
-            ensure!(
-                !needs_kept_data(status, self.statuses(), &self.source),
-                "member {member} has set data aside that may be newer. Give the endpoints of all members"
+                describe_newer_copy(&status.member)
             );
         }
         let own_site = self.standby.site();
@@ -107,7 +101,9 @@ impl Attempt<'_> {
 
     /// Refuses a second successor of one cluster.
     pub(super) fn check_successors(&mut self) -> anyhow::Result<()> {
-        let known = self.records().filter_map(|record| record.successor.clone());
+        let known = self
+            .reports()
+            .filter_map(|own| own.record.successor.clone());
         let newest = known
             .filter(|fork| !self.has_never_served(fork))
             .max_by_key(first_revision);
@@ -132,7 +128,7 @@ impl Attempt<'_> {
         let ballots = (reports.clone()).map(|own| own.map_or(Ballot::Open, |_| Ballot::Against));
         decide(ballots) == Some(Outcome::Aborted)
             && reports.flatten().any(|(_, Report { status, record, .. })| {
-                status.has_unfinished_promotion || record.as_ref().is_none_or(|own| own.was_stopped)
+                status.has_unfinished_promotion || record.was_stopped
             })
     }
 
@@ -160,21 +156,10 @@ impl Attempt<'_> {
     }
 
     /// The highest revision that another history is known to have reached, or 0 if that is not above `revision`.
-    pub(super) fn used_revision_above(&self, revision: i64) -> anyhow::Result<i64> {
-        let recorded = self.records().map(|record| record.used_revision);
+    pub(super) fn used_revision_above(&self, revision: i64) -> i64 {
+        let recorded = self.reports().map(|own| own.record.used_revision);
         let used = recorded.fold(self.used_revision, i64::max);
-        if used <= revision {
-            return Ok(0);
-        }
-        ensure!(
-            self.records().count() == self.reserved.len(),
-            "the new cluster must begin above revision {used}, and some members are too old for that. Upgrade them"
-        );
-        Ok(used)
-    }
-
-    fn records(&self) -> impl Iterator<Item = &Following> {
-        self.reports().flat_map(|report| &report.record)
+        if used > revision { used } else { 0 }
     }
 }
 
