@@ -75,27 +75,42 @@ fn database_path(data: &Path) -> PathBuf {
     data.join("member/snap/db")
 }
 
+/// Whether the process has opened this file.
+fn has_open(server: &Server, file: &Path) -> bool {
+    let descriptors = fs::read_dir(format!("/proc/{}/fd", server.pid())).unwrap();
+    let mut targets = descriptors.flat_map(|descriptor| fs::read_link(descriptor?.path()));
+    targets.any(|target| target == file)
+}
+
 #[test]
 fn etcd_cannot_open_directory_of_running_cairn() {
     let folder = tempfile::tempdir().unwrap();
-    let data = folder.path().join("data");
-    // Cairn's WAL is still complete, so etcd could start from it. Only the lock prevents that.
-    let mut cairn = Server::start(Kind::Cairn, folder.path(), &[]);
+    let data = folder.path().canonicalize().unwrap().join("data");
+    let wal_flag = format!("--wal-dir={}", folder.path().join("wal").display());
+    // Cairn's WAL is still complete, so etcd could start from it. Only the locks prevent that.
+    let mut cairn = Server::start(Kind::Cairn, folder.path(), &[&wal_flag]);
     etcdctl_output(&cairn, &["put", "k", "v"]);
+    let keys_before = dump_keys(&cairn);
     for kind in [Kind::Etcd, Kind::Etcd36] {
-        let keys_before = dump_keys(&cairn);
-        let log = folder.path().join(format!("{kind:?}.log"));
-        let output = wait_for_refusal(Server::launch_single(kind, &data, log, &[]));
+        let log = || folder.path().join(format!("{kind:?}.log"));
+        let other = data.with_file_name(format!("{kind:?}"));
+        let output = wait_for_refusal(Server::launch_single(kind, &other, log(), &[&wal_flag]));
         assert!(output.contains("file already locked"), "{output}");
-        assert_eq!(dump_keys(&cairn), keys_before);
 
-        // etcd created an empty database before it failed. Cairn's next start must discard it.
-        assert!(database_path(&data).exists());
+        // Without the WAL, etcd would create a cluster of its own. It waits for the lock on its database instead.
+        let etcd = Server::launch_single(kind, &data, log(), &[]);
+        let database = database_path(&data);
+        wait_until("an open database", &etcd, || has_open(&etcd, &database));
+        assert!(fs::File::open(&database).unwrap().try_lock().is_err());
+        assert_eq!(dump_keys(&cairn), keys_before);
+        assert_eq!(fs::metadata(&database).unwrap().len(), 0);
+        drop(etcd);
+
+        // The empty file is no leftover of an etcd.
         cairn.kill();
         cairn.restart();
         assert_eq!(dump_keys(&cairn), keys_before);
-        assert!(!database_path(&data).exists());
-        etcdctl_output(&cairn, &["put", "k", &format!("{kind:?}")]);
+        assert!(!database.with_extension("superseded").exists());
     }
 }
 
@@ -158,14 +173,11 @@ fn cairn_restarts_after_failed_etcd_start() {
     let etcd_database = database_path(&etcd_folder.join("data"));
 
     type CreateLeftover<'a> = &'a dyn Fn();
-    let failed_starts: [(&str, CreateLeftover<'_>); 5] = [
+    let failed_starts: [(&str, CreateLeftover<'_>); 4] = [
         // (expected log message, function that creates the leftover database)
         ("no entry was applied", &|| {
             let log = folder.path().join("etcd.log");
             wait_for_refusal(Server::launch_single(Kind::Etcd, &data, log, &[]));
-        }),
-        ("it is empty", &|| {
-            fs::write(database_path(&data), "").unwrap()
         }),
         ("no entry was applied", &|| {
             let log = folder.path().join("etcd36.log");
@@ -192,10 +204,8 @@ fn cairn_restarts_after_failed_etcd_start() {
             fs::write(data.join("member/snap").join(unfinished), "x").unwrap();
         }
         create_leftover();
-        assert!(
-            database_path(&data).exists(),
-            "{expected_message}: nothing is left"
-        );
+        let database_bytes = || fs::metadata(database_path(&data)).unwrap().len();
+        assert_ne!(database_bytes(), 0, "{expected_message}: nothing is left");
         let check = Command::new(target_folder().join("cairn"))
             .arg("check")
             .arg(format!("--data-dir={}", data.display()))
@@ -219,7 +229,8 @@ fn cairn_restarts_after_failed_etcd_start() {
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
             .filter(|name| !name.ends_with("superseded"))
             .collect();
-        assert!(leftovers.is_empty(), "{leftovers:?}");
+        assert_eq!(leftovers, ["db"]);
+        assert_eq!(database_bytes(), 0);
         overwrite_keys(&cairn, round + 1);
     }
 }

@@ -1,6 +1,7 @@
 //! A running node: the order in which its parts start and stop.
 
 use std::{
+    fs::File,
     panic::{AssertUnwindSafe, catch_unwind},
     path::PathBuf,
     sync::{Arc, atomic::Ordering},
@@ -41,6 +42,8 @@ pub(crate) struct Node {
     threads: Vec<JoinHandle<()>>,
     tasks: JoinSet<()>,
     peer_runtime: tokio::runtime::Handle,
+    /// Keeps an etcd out of the data directory. A standby has none.
+    _etcd_lock: Option<File>,
 }
 
 /// The receiving ends of the channels to the node's threads.
@@ -175,7 +178,7 @@ impl Node {
         };
 
         // Nothing can refuse the data any more, so no etcd has to restart on it. Retire the files that were imported.
-        data.leftovers.retire_files()?;
+        let etcd_lock = data.leftovers.retire_files()?;
         let mut threads = spawn_raft_threads(&shared, raft, inputs.raft, appends, fetches)?;
         threads.extend(spawn_apply_threads(
             &shared,
@@ -192,6 +195,7 @@ impl Node {
             threads,
             tasks,
             peer_runtime,
+            _etcd_lock: Some(etcd_lock),
         })
     }
 
@@ -252,6 +256,7 @@ impl Node {
             threads,
             tasks,
             peer_runtime: tokio::runtime::Handle::current(),
+            _etcd_lock: None,
         })
     }
 

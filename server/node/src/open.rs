@@ -2,6 +2,7 @@
 //! belongs to another member is refused, and left unchanged.
 
 use std::{
+    fs::File,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::Arc,
@@ -59,8 +60,9 @@ pub(crate) struct MemberData {
 /// Files that were imported at startup and are no longer needed. They stay as long as the startup can still fail,
 /// because the etcd that left them could not restart without them.
 pub(crate) struct Leftovers {
-    /// etcd's database.
-    database: Option<PathBuf>,
+    /// The path of etcd's database, and whether an etcd has left one.
+    database: PathBuf,
+    has_database: bool,
     /// The folder for received snapshots.
     snapshots: PathBuf,
     /// The last applied index. Received snapshots up to it are obsolete.
@@ -70,25 +72,27 @@ pub(crate) struct Leftovers {
 impl Leftovers {
     fn find(paths: &DataPaths, applied: u64) -> Self {
         Self {
-            database: Some(paths.database()).filter(|database| database.exists()),
+            database: paths.database(),
+            has_database: paths.has_database(),
             snapshots: paths.snapshot_folder(),
             applied,
         }
     }
 
     /// Renames etcd's database, so that no etcd starts on the stale state. Deletes received snapshots that are partial
-    /// or already installed.
+    /// or already installed. Returns the lock that keeps an etcd out while the member runs.
     ///
     /// # Errors
     /// The disk fails.
-    pub fn retire_files(&self) -> anyhow::Result<()> {
-        if let Some(database) = &self.database {
-            rename_superseded(database)?;
+    pub fn retire_files(&self) -> anyhow::Result<File> {
+        if self.has_database {
+            rename_superseded(&self.database)?;
         }
         // The engine's lock is held, so no other process writes there.
         received::remove_partial(&self.snapshots)
             .and_then(|()| received::delete_received_in(&self.snapshots, self.applied))
-            .with_context(|| format!("could not clean {}", self.snapshots.display()))
+            .with_context(|| format!("could not clean {}", self.snapshots.display()))?;
+        database::lock_out_etcd(&self.database)
     }
 }
 
@@ -373,13 +377,13 @@ struct EtcdState {
 }
 
 /// Finds the state in the database that an etcd left. `None` if there is no database, or it can be ignored. For
-/// example, an etcd that is started on Cairn's data fails, but leaves an empty database.
+/// example, an etcd that is started on Cairn's data fails, but leaves a database without a state.
 ///
 /// # Errors
 /// When an etcd runs on this directory, or the file is damaged and the member has no engine.
 fn find_etcd_state(paths: &DataPaths) -> anyhow::Result<Option<EtcdState>> {
     let file = paths.database();
-    if !file.exists() {
+    if !paths.has_database() {
         return Ok(None);
     }
     match database::inspect_etcd(&file)? {

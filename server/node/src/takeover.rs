@@ -57,7 +57,7 @@ pub(super) async fn inspect(
 ) -> anyhow::Result<Option<OldMember>> {
     let has_engine = paths.engines().exists();
     // The data is already Cairn's.
-    if has_engine && !paths.database().exists() {
+    if has_engine && !paths.has_database() {
         return Ok(None);
     }
     let (stored_members, stored_version) = match etcd_applied {

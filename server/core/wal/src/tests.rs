@@ -572,7 +572,7 @@ fn zero_fill_keeps_pace_with_appends() {
     assert_eq!(recovered.entries.len() as u64, index);
 }
 
-/// etcd uses OFD locks, which do not conflict with `flock` on a local disk. So Cairn must take an OFD lock too.
+/// etcd uses OFD locks, which do not conflict with `flock` on a local disk. So Cairn must take an OFD lock.
 #[test]
 fn etcd_and_cairn_lock_each_other_out() {
     let folder = tempfile::tempdir().unwrap();

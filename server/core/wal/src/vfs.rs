@@ -108,9 +108,8 @@ impl OsVfs {
 
 /// A lock on a file against other processes. It is held until the file is closed.
 ///
-/// Earlier versions of Cairn take `flock`. etcd takes a lock of the open file description (OFD, `F_OFD_SETLK`). On a
-/// local disk the two kinds do not conflict, so this takes both. Both are taken on one descriptor: NFS turns them into
-/// one lock, which a second descriptor would not get.
+/// It is the lock that etcd takes: one of the open file description (OFD, `F_OFD_SETLK`), or `flock` on a kernel
+/// without those. On a local disk the two kinds do not conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Lock {
     /// For readers. The file must be open for reading.
@@ -121,34 +120,15 @@ enum Lock {
 
 impl Lock {
     fn take(self, file: &File) -> Result<(), fs::TryLockError> {
-        self.flock(file)?;
-        if self.ofd_lock(file).is_ok() {
-            return Ok(());
-        }
-        // The OFD lock failed. Either an etcd holds it, or the file system treats our own `flock` as another process's
-        // lock, as SMB does. In that second case the OFD lock succeeds once the `flock` is released, and is enough.
-        // Retaking the `flock` is only a best effort.
-        file.unlock().map_err(fs::TryLockError::Error)?;
-        self.ofd_lock(file)?;
-        let _ = self.flock(file);
-        Ok(())
-    }
-
-    fn flock(self, file: &File) -> Result<(), fs::TryLockError> {
-        match self {
-            Self::Shared => file.try_lock_shared(),
-            Self::Exclusive => file.try_lock(),
-        }
-    }
-
-    fn ofd_lock(self, file: &File) -> Result<(), fs::TryLockError> {
         let kind = match self {
             Self::Shared => libc::F_RDLCK,
             Self::Exclusive => libc::F_WRLCK,
         };
         match set_ofd_lock(file, kind) {
-            // The kernel has no OFD locks. etcd then uses `flock` itself.
-            Ok(()) | Err(Errno::EINVAL) => Ok(()),
+            Ok(()) => Ok(()),
+            // The kernel has no OFD locks.
+            Err(Errno::EINVAL) if self == Self::Shared => file.try_lock_shared(),
+            Err(Errno::EINVAL) => file.try_lock(),
             Err(Errno::EAGAIN | Errno::EACCES) => Err(fs::TryLockError::WouldBlock),
             Err(error) => Err(fs::TryLockError::Error(error.into())),
         }
@@ -270,11 +250,12 @@ pub struct OsFile {
 }
 
 impl Drop for OsFile {
-    /// Releases the `flock` and the OFD lock at once, so that the log can be reopened. Closing the file can release
-    /// them late: FUSE does it in the background, and a child process holds a copy of the descriptor until its exec.
+    /// Releases the lock at once, so that the log can be reopened. Closing the file can release it late: FUSE does it
+    /// in the background, and a child process holds a copy of the descriptor until its exec.
     fn drop(&mut self) {
-        let _ = self.file.unlock();
-        let _ = set_ofd_lock(&self.file, libc::F_UNLCK);
+        if set_ofd_lock(&self.file, libc::F_UNLCK) == Err(Errno::EINVAL) {
+            let _ = self.file.unlock();
+        }
     }
 }
 

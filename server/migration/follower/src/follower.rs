@@ -193,7 +193,7 @@ impl Follower {
         match Migration::read(config)? {
             Some(record) => follower.resume(record)?,
             None => ensure!(
-                !follower.paths.engine().exists() && !follower.paths.database().exists(),
+                !follower.paths.engine().exists() && !follower.paths.has_database(),
                 "--cairn-follow needs an empty data directory, and {} has data. Give another --data-dir",
                 config.data_dir.display()
             ),

@@ -157,7 +157,7 @@ pub fn prepare(config: &Config) -> anyhow::Result<Role> {
 
 fn begin_standby(config: &Config, paths: &DataPaths) -> anyhow::Result<Record> {
     ensure!(
-        !has_data(config)? && !paths.engine().exists() && !paths.database().exists(),
+        !has_data(config)? && !paths.engine().exists() && !paths.has_database(),
         "--cairn-standby needs an empty data directory, and {} has the data of a primary. Give another --data-dir, or \
          remove the flag. 'cairn standby switchover' changes the role of a running cluster",
         config.data_dir.display()

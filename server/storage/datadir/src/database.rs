@@ -247,9 +247,6 @@ pub enum EtcdDatabase {
 /// Another process has the file open, or the disk fails.
 pub fn inspect_etcd(file: &Path) -> anyhow::Result<EtcdDatabase> {
     let locked_file = open_and_lock(file)?;
-    if locked_file.metadata()?.len() == 0 {
-        return Ok(EtcdDatabase::Nothing("it is empty"));
-    }
 
     let inspect = || -> anyhow::Result<EtcdDatabase> {
         let database = Database::open(locked_file)?;
@@ -375,6 +372,18 @@ fn open_and_lock(path: &Path) -> anyhow::Result<File> {
         Ok(file)
     };
     open().with_context(|| read_error_text(path))
+}
+
+/// Creates an empty file in the place of etcd's database, and locks it until the result is dropped. An etcd that is
+/// started on this data directory waits for that lock, even if it does not know the member's `--wal-dir`.
+///
+/// # Errors
+/// An etcd has the file open, or the disk fails.
+pub fn lock_out_etcd(path: &Path) -> anyhow::Result<File> {
+    crate::create_private_folder(crate::folder_of(path))?;
+    let created = File::options().append(true).create(true).open(path);
+    created.with_context(|| format!("could not create {}", path.display()))?;
+    open_and_lock(path)
 }
 
 fn read_error_text(path: &Path) -> String {

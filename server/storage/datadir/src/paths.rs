@@ -12,7 +12,7 @@ use wal::{Metadata, OsVfs, Vfs};
 use crate::database::Engines;
 
 /// The folder below the data directory that holds all of a member's data, as in etcd.
-pub(crate) const MEMBER_FOLDER: &str = "member";
+const MEMBER_FOLDER: &str = "member";
 /// The folder of the WAL.
 pub const LOG: &str = "wal";
 /// The folder of the storage engines.
@@ -65,9 +65,14 @@ impl DataPaths {
         self.folder.join(SNAPSHOTS_FOLDER)
     }
 
-    /// The path of etcd's database. The file exists only if an etcd left it there.
+    /// The path of etcd's database. Cairn keeps an empty file there, see [`crate::database::lock_out_etcd`].
     pub fn database(&self) -> PathBuf {
         self.snapshot_folder().join(DATABASE_FILE)
+    }
+
+    /// Whether an etcd has left a database.
+    pub fn has_database(&self) -> bool {
+        self.database().metadata().is_ok_and(|file| file.len() > 0)
     }
 }
 

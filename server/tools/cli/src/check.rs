@@ -157,10 +157,9 @@ fn check_data_dir(config: &Config) -> Report {
         report.add_part("engine", &paths.engine(), check_engine(&paths, log_summary));
     }
 
-    let etcd_database = paths.database();
-    if etcd_database.exists() {
+    if paths.has_database() {
         let has_engine = paths.engines().exists();
-        report.add_etcd_database(&etcd_database, has_engine);
+        report.add_etcd_database(&paths.database(), has_engine);
     }
 
     match datadir::received::list_received(&paths.snapshot_folder()) {
