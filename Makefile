@@ -58,8 +58,8 @@ fmt: ## Format every crate and Go package.
 needs_of = $(if $(filter $(1),$(MAKECMDGOALS)),$(2))
 NEEDS = $(CROSS_NEEDS) $(call needs_of,advisories,rust disk=5) \
 	$(call needs_of,run server release release-server rocksdb fuzz,server) \
-	$(call needs_of,check,server command=git disk=10 memory=4) \
-	$(call needs_of,build sim clippy,workspace) \
+	$(call needs_of,check,server command=git disk=15 memory=4) \
+	$(call needs_of,build sim clippy generate,workspace) \
 	$(call needs_of,lint,workspace go) \
 	$(call needs_of,lint formats test deps,go command=shellcheck) \
 	$(call needs_of,tools lint-pins,go) \
@@ -173,15 +173,31 @@ server: needs ## Build only the server, for a first look, as target/cairn (no ro
 run: server ## Build the server, and start it on port 2379 with its data in default.etcd (no root, no Go).
 	exec target/cairn
 
-# These link RocksDB, or take minutes to compile or to run. The gate tests them.
+# These link RocksDB, run other programs, or take minutes. The gate tests them.
 NOT_IN_CHECK := archiver cairn cli datadir e2e engine follower fuzz node operator sim standby
 SLOW_TESTS := generated_states any_state
+# The short run of the operator's model.
+MODEL_TESTS := model::walk::
 .PHONY: check
-check: needs ## Check formats, wording and types, and test the crates that need no RocksDB (no root, no Go).
+check: export PROPTEST_RNG_SEED = 1
+check: export CAIRN_FAULTS = none
+check: export CAIRN_LIVES = 2
+check: needs ## Test the operator's rules and model, then check formats, wording and lints, and test the crates that need no RocksDB (no root, no Go).
+	cargo build $(CARGO_FLAGS) --test planner --test operator_tests
+	cargo test $(CARGO_FLAGS) --quiet --test planner -- $(SLOW_TESTS:%=--skip %)
+	cargo test $(CARGO_FLAGS) --quiet --test operator_tests -- $(MODEL_TESTS)
+	@echo "The operator's truth tables and its model have passed."
 	cargo fmt --all --check
 	.ci/words
-	cargo check $(CARGO_FLAGS) --exclude e2e --exclude fuzz --profile quick --tests --quiet
-	PROPTEST_RNG_SEED=1 cargo test $(CARGO_FLAGS) $(NOT_IN_CHECK:%=--exclude %) --profile quick --tests --quiet -- $(SLOW_TESTS:%=--skip %)
+	cargo clippy $(CARGO_FLAGS) --exclude e2e --exclude fuzz --all-targets -- -D warnings
+	cargo test $(CARGO_FLAGS) $(NOT_IN_CHECK:%=--exclude %) --tests --quiet -- $(SLOW_TESTS:%=--skip %)
+
+# A test whose name has `generated_page` compares a page with its sources, and with CAIRN_WRITE writes the page.
+.PHONY: generate
+generate: rocksdb ## Write all generated files: the CRDs, the chart's schema, and the pages of reference (no root, no Go).
+	cargo build $(CARGO_FLAGS) $(AS_IN_TESTS) --bin crdgen
+	$(PROGRAMS)/crdgen
+	CAIRN_WRITE=1 cargo test $(CARGO_FLAGS) --quiet --lib --test e2e_tests -- generated_page
 
 # Of `make deploy`; REGISTRY is also of `make dist`, and YES of `needs`. Only the command line sets them: many shells have such variables for other tools.
 export SHELL_CONTEXT := $(CONTEXT)
@@ -246,10 +262,11 @@ full: needs ## Run the long checks with new seeds (hours, root), or the shards t
 soak: needs ## The same at full length: half a day.
 	@.ci/full soak $(SHARD)
 
-RECORDED = $(shell git rev-parse --verify '$(COMMIT)^{commit}' | cut -c1-7)
+RECORDED = $(shell .ci/previous name)
 .PHONY: record
-record: rocksdb ## Let the server of a released COMMIT write its data, flags and metrics to e2e/released.
-	.ci/tools etcd etcdctl cairn-$(or $(RECORDED),$(error set COMMIT to a commit of e2e/previous))
+record: rocksdb ## Let the server of the commit in e2e/previous write its data, flags and metrics to e2e/released.
+	.ci/tools etcd etcdctl cairn-$(RECORDED)
+	rm -f e2e/released/*/{flags,server-metrics}.txt
 	mkdir -p $(CACHE)/record && ln -sf $(PROGRAMS)/tools/cairn-$(RECORDED) $(CACHE)/record/cairn
 	CAIRN_PROGRAMS=$(CACHE)/record CAIRN_RECORD='$(CURDIR)/e2e/released/$(RECORDED)' \
 		cargo test $(CARGO_FLAGS) --test e2e_tests -- --ignored --exact project::released::record
@@ -265,7 +282,7 @@ BENCH = --keep e2e/bench/results/$(shell uname -m)-$(shell nproc)-cores.txt
 bench-client: rocksdb
 	@mkdir -p e2e/bench/results
 	.ci/tools etcd newest etcdctl etcdutl benchmark clients/go-steady $(if $(filter --kubernetes,$(BENCH)),kubeload) \
-		$(if $(filter --before,$(BENCH)),cairn-optimized-$(firstword $(shell .ci/previous list)))
+		$(if $(filter --before,$(BENCH)),cairn-optimized-$(shell .ci/previous name))
 	cargo build $(CARGO_FLAGS) $(AS_IN_TESTS) --bin bench --config profile.dev.package.e2e.opt-level=3 \
 		--config profile.dev.package.e2e.codegen-units=1
 
@@ -327,7 +344,6 @@ differential: build tools ## Send REQUESTS=200000 random requests to Cairn and t
 CUTS ?= 500
 .PHONY: power
 power: build tools ## Simulate CUTS=500 power cuts under load, and as many during snapshot installs, takeovers and exports (root).
-	.ci/tools cairn-$(lastword $(shell .ci/previous list))
 	CAIRN_CUTS=$(CUTS) CAIRN_SEED=$(or $(SEED),1) cargo test $(CARGO_FLAGS) --test e2e_tests -- --nocapture --include-ignored power:: power_transfers::
 
 # Of `make operator-faults`: lives of random events and faults; SEED=n says which ones. ONLY=certificates:: is a part of it.
@@ -339,8 +355,7 @@ operator-faults: build tools ## Test the operator with LIVES=5000 random event s
 
 .PHONY: operator-e2e
 operator-e2e: build tools ## Test the operator on a real Kubernetes: node failures, volumes, damaged data, certificates, upgrades (an hour, root).
-	.ci/tools $(foreach commit,$(shell .ci/previous list | sed -n '$(if $(CAIRN_PREVIOUS),p,1p; $$p)'),cairn-$(commit) cairn-operator-$(commit))
-	.ci/tools neighbours
+	.ci/tools neighbours {cairn,cairn-operator}-$(shell .ci/previous name)
 	cargo test $(CARGO_FLAGS) --test e2e_tests -- --ignored --nocapture --test-threads=1 operator:: --skip operator::platform::
 	CAIRN_NETWORK=ipv6 cargo test $(CARGO_FLAGS) --test e2e_tests -- --ignored --nocapture operator::platform::
 

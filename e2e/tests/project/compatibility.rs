@@ -239,7 +239,7 @@ fn generate_page() -> String {
     let mut page = String::from(
         "# Compatibility with etcd\n\nThis page lists the RPCs, REST paths, flags, metrics, commands and clients of etcd that Cairn supports. \
          Each row names the test in `e2e/tests` that covers it. For differences that a client can see, read [differences.md](differences.md).\n\n\
-         The page is generated from the sources. To update it, run `CAIRN_WRITE=1 make e2e ONLY=compatibility::`.\n\n",
+         The page is generated from the sources. To update it, run `make generate`.\n\n",
     );
 
     write_rpcs(&mut page, &sources);
@@ -266,7 +266,7 @@ fn generate_page() -> String {
 }
 
 #[test]
-fn page_is_up_to_date() {
+fn generated_page_is_up_to_date() {
     let page = generate_page();
     let path = root().join("docs/reference/compatibility.md");
     if setting("CAIRN_WRITE", 0) == 1 {
@@ -276,7 +276,7 @@ fn page_is_up_to_date() {
     let committed_page = fs::read_to_string(&path).unwrap_or_default();
     assert!(
         committed_page == page,
-        "docs/reference/compatibility.md is not what the tables say: run this test with CAIRN_WRITE=1"
+        "docs/reference/compatibility.md is not what the tables say: run `make generate`"
     );
 }
 

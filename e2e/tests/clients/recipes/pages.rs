@@ -33,14 +33,14 @@ fn insert_current_code(text: &str) -> String {
 }
 
 #[test]
-fn page_shows_the_tested_code() {
+fn generated_page_shows_the_tested_code() {
     let expected = insert_current_code(&page(RECIPES_PAGE));
     if setting("CAIRN_WRITE", 0) == 1 {
         fs::write(root().join(RECIPES_PAGE), &expected).unwrap();
     }
     assert!(
         page(RECIPES_PAGE) == expected,
-        "{RECIPES_PAGE} differs from e2e/recipes: run this test with CAIRN_WRITE=1"
+        "{RECIPES_PAGE} differs from e2e/recipes: run `make generate`"
     );
 
     // Every recipe file must appear on the page.
