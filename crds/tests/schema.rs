@@ -12,9 +12,58 @@ use kube::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 
 /// In a table of expected errors: the object is valid.
 const ACCEPTED: &str = "";
+
+/// Each value of `SCHEMA`, with the digest of its CRDs. No program writes this list: only append to it.
+const GENERATIONS: &[(u32, &str)] = &[(20, "DIGEST20")];
+
+/// The digest of all that the CRDs make the API server store, default and refuse.
+fn schema_digest() -> String {
+    let mut digest = Sha256::new();
+    for manifest in manifests::all().unwrap() {
+        let mut crd: Value = serde_saphyr::from_str(&manifest.yaml).unwrap();
+        remove_descriptions(&mut crd);
+        digest.update(crd["spec"].to_string());
+    }
+    format!("{:x}", digest.finalize())[..16].to_owned()
+}
+
+fn remove_descriptions(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            // The schema of a field with this name is an object, and stays.
+            fields.retain(|key, value| key != "description" || !value.is_string());
+            fields.values_mut().for_each(remove_descriptions);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_descriptions),
+        _ => {}
+    }
+}
+
+#[test]
+fn changed_schema_has_a_higher_generation() {
+    let &(last, recorded) = GENERATIONS.last().unwrap();
+    let digest = schema_digest();
+    assert!(
+        digest == recorded,
+        "The CRDs have changed. An operator must refuse the former ones, which would drop its new fields. Set SCHEMA \
+         to {next} in crds/src/manifests.rs, append ({next}, \"{digest}\") to GENERATIONS in crds/tests/schema.rs, \
+         and run `make generate`",
+        next = last + 1
+    );
+    assert_eq!(
+        manifests::SCHEMA,
+        last,
+        "SCHEMA in crds/src/manifests.rs must be the last of GENERATIONS"
+    );
+    assert!(
+        GENERATIONS.is_sorted_by(|earlier, later| earlier.0 < later.0),
+        "each of GENERATIONS needs a higher number"
+    );
+}
 
 #[test]
 fn crd_files_are_up_to_date() {
@@ -25,7 +74,7 @@ fn crd_files_are_up_to_date() {
         let on_disk = fs::read_to_string(&path).unwrap_or_default();
         assert!(
             on_disk == manifest.yaml,
-            "{} is out of date: cargo run -p crds --bin crdgen",
+            "{} is out of date: make generate",
             path.display()
         );
     }
@@ -35,10 +84,7 @@ fn crd_files_are_up_to_date() {
 fn the_api_reference_is_up_to_date() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/crds.md");
     let page = fs::read_to_string(path).unwrap();
-    assert!(
-        page == crds::reference::page(),
-        "cargo run -p crds --bin crdgen"
-    );
+    assert!(page == crds::reference::page(), "make generate");
     assert!(page.contains("| `etcd.extraArgs[].name` | string | required |"));
 }
 
