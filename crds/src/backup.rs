@@ -149,7 +149,7 @@ pub struct Bucket {
     pub proxy: Option<Proxy>,
 }
 
-/// A bucket of Google Cloud Storage. It needs a server of 0.2.2 or newer.
+/// A bucket of Google Cloud Storage.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = credentials_rule())]
@@ -185,7 +185,7 @@ pub struct GcsBucket {
     pub proxy: Option<Proxy>,
 }
 
-/// A container of Azure Blob Storage. It needs a server of 0.2.2 or newer.
+/// A container of Azure Blob Storage.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = credentials_rule())]

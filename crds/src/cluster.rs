@@ -130,7 +130,7 @@ pub struct EtcdClusterSpec {
     #[x_kube(validation = Rule::new("self % 2 == 1").message("replicas is odd: an even member adds cost and no tolerance of failures"))]
     pub replicas: i32,
 
-    /// Version of Cairn that members run, for example 0.1.0. This is not an etcd version. If unset, the operator's version at creation is used and kept.
+    /// Version of Cairn that members run, for example 0.3.0. This is not an etcd version. If unset, the operator's version at creation is used and kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(regex(pattern = r"^[0-9]+\.[0-9]+\.[0-9]+([-+.][0-9A-Za-z.+-]*)?$"))]
     pub version: Option<String>,
@@ -1093,7 +1093,7 @@ pub struct ClientTls {
     /// Secret with the operator's client certificate: tls.crt and tls.key, with the common name root.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operator_client_secret_ref: Option<SecretRef>,
-    /// The same three Secrets in an older form.
+    /// The same three Secrets in another form.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_ref: Option<ClientSecrets>,
 }

@@ -2,25 +2,11 @@
 
 pub use units::parse_duration as parse;
 
-/// The same duration as every server reads it. Those before 0.2.5 know no days.
-pub fn without_days(text: &str) -> String {
-    let days = parse(text).filter(|_| text.ends_with('d'));
-    days.map_or_else(
-        || text.to_owned(),
-        |days| format!("{}h", days.as_secs() / 3600),
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
     use super::*;
-
-    #[test]
-    fn only_days_are_rewritten() {
-        assert_eq!(["14d", "90m"].map(without_days), ["336h", "90m"]);
-    }
 
     #[test]
     fn parses_hours_minutes_and_seconds() {

@@ -8,8 +8,8 @@ use crate::{EtcdBackup, EtcdCluster, EtcdRestore, EtcdRole, EtcdUser, requests};
 /// Annotation with the schema's generation, an integer that grows with each change. The operator refuses to start if
 /// the installed CRD has a lower one, because the API server would drop fields that the operator relies on.
 pub const SCHEMA_ANNOTATION: &str = "cairn.dev/schema";
-/// The generation of the schema in this crate.
-pub const SCHEMA: u32 = 19;
+/// The generation of the schema in this crate. `tests/schema.rs` has the digest of each generation.
+pub const SCHEMA: u32 = 20;
 /// Annotations that keep Argo CD and Flux from deleting a CRD, which would delete even protected clusters.
 const NO_PRUNING: [(&str, &str); 2] = [
     (
@@ -75,6 +75,6 @@ fn manifest<K: CustomResourceExt>(
         requests::add_conditions(&mut status["default"]);
     }
     let body = serde_saphyr::to_string(&value).map_err(|error| Unwritable(error.to_string()))?;
-    let yaml = format!("# Written by `cargo run -p crds --bin crdgen`; a test compares.\n{body}");
+    let yaml = format!("# Written by `make generate`; a test compares.\n{body}");
     Ok(Manifest { file, yaml })
 }

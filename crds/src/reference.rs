@@ -11,7 +11,7 @@ const INTRODUCTION: &str = "# API reference
 
 The kinds of `cairn.dev/v1alpha1`. [kubernetes/configuration.md](../kubernetes/configuration.md), [kubernetes/backups.md](../kubernetes/backups.md) and [kubernetes/users.md](../kubernetes/users.md) have examples.
 
-This page is generated from the CRDs by `crdgen`. To change it, change the comments in `crds/src`.
+This page is generated from the CRDs by `make generate`. To change it, change the comments in `crds/src`.
 ";
 /// Fields whose type is defined by Kubernetes. Their subfields get no rows, because Kubernetes documents them.
 const FIELDS_DOCUMENTED_BY_KUBERNETES: [&str; 7] = [

@@ -11,7 +11,7 @@ use crate::{
     migration::ENDPOINT_PATTERN,
 };
 
-/// Makes this cluster one of two sites: the primary, or its standby. Both have this, with each other as the source. It needs a server of 0.2.2 or newer.
+/// Makes this cluster one of two sites: the primary, or its standby. Both have this, with each other as the source.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = Rule::new("!has(self.successor) || self.successor != self.site").message("successor is the name of the other site"))]
@@ -139,6 +139,9 @@ pub struct ReplicationStatus {
     /// The successor for which the operator has fenced it. The operator lifts only such a fence.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub demoted_for: Option<String>,
+    /// Whether the demotion in the spec may be outdated, and waits for the annotation cairn.dev/demote.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_confirmation: bool,
     /// In hexadecimal: the ID of the cluster that it follows, or is superseded by.
     #[serde(
         default,

@@ -86,7 +86,7 @@ pub struct EtcdClusterStatus {
     /// The version, spec.image, spec.etcd and spec.pod with which all members were last ready, as JSON. New pods get them while an update is held back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub applied_settings: Option<String>,
-    /// Resource requests of the server's container if spec.pod.resources is unset. Set at creation; absent in clusters that are older than this field.
+    /// Resource requests of the server's container if spec.pod.resources is unset. Set at creation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests: Option<BTreeMap<String, Quantity>>,
     /// etcd's cluster ID in hexadecimal. Only a restore and the promotion of a standby change it. A member that reports another ID does not belong to this cluster.
@@ -137,7 +137,7 @@ pub struct EtcdClusterStatus {
     /// How space was last reclaimed after a NOSPACE alarm.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reclaimed: Option<Reclaimed>,
-    /// Whether a new leader continues the remaining time of leases. It is set at creation, from operator 0.2.5 on.
+    /// Always true: the operator starts members with the feature gate LeaseCheckpoint, unless spec.etcd.extraArgs replaces its gates.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lease_checkpoints: bool,
     /// The last value of the annotation cairn.dev/completed-restores, which is lost when the object is replaced.
@@ -288,7 +288,7 @@ pub struct OutdatedClients {
     /// The first 20 of them, each as its common name and its address.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<String>,
-    /// Running members whose clients are not known: they do not respond, or their server is too old to report them.
+    /// Running members whose clients are not known: they do not respond.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unchecked_members: Vec<String>,
     /// When one of these values last changed.
@@ -397,6 +397,9 @@ pub struct MemberStatus {
     /// Why it drained its clients, such as SlowDisk. Kept while it does not answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain_reason: Option<String>,
+    /// Whether its server was killed for exceeding its memory limit, and has not been ready since.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub out_of_memory: bool,
     /// Why it is not ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,

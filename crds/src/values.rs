@@ -50,7 +50,7 @@ fn values_schema(spec: &Value) -> Value {
     let tag_pattern = "^([A-Za-z0-9_][A-Za-z0-9_.-]{0,127})?$";
     json!({
         "$schema": "http://json-schema.org/draft-07/schema#",
-        "$comment": "Written by `cargo run -p crds --bin crdgen`; a test compares.",
+        "$comment": "Written by `make generate`; a test compares.",
         "title": "Values of cairn-cluster",
         "type": "object",
         "additionalProperties": false,
@@ -170,7 +170,7 @@ mod tests {
         let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
         let on_disk = fs::read_to_string(file).unwrap();
         let is_up_to_date = on_disk == schema().unwrap();
-        assert!(is_up_to_date, "run `cargo run -p crds --bin crdgen`");
+        assert!(is_up_to_date, "run `make generate`");
     }
 
     #[test]

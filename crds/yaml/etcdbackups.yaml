@@ -1,10 +1,10 @@
-# Written by `cargo run -p crds --bin crdgen`; a test compares.
+# Written by `make generate`; a test compares.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
-    cairn.dev/schema: "19"
+    cairn.dev/schema: "20"
     kustomize.toolkit.fluxcd.io/prune: disabled
   name: etcdbackups.cairn.dev
 spec:

@@ -1,10 +1,10 @@
-# Written by `cargo run -p crds --bin crdgen`; a test compares.
+# Written by `make generate`; a test compares.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   annotations:
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
-    cairn.dev/schema: "19"
+    cairn.dev/schema: "20"
     kustomize.toolkit.fluxcd.io/prune: disabled
   name: etcdclusters.cairn.dev
 spec:
@@ -4049,7 +4049,7 @@ spec:
                         - name
                         type: object
                       secretRef:
-                        description: The same three Secrets in an older form.
+                        description: The same three Secrets in another form.
                         nullable: true
                         properties:
                           operatorClient:
@@ -4182,7 +4182,7 @@ spec:
                 type: object
               version:
                 description: >-
-                  Version of Cairn that members run, for example 0.1.0. This is not an etcd
+                  Version of Cairn that members run, for example 0.3.0. This is not an etcd
                   version. If unset, the operator's version at creation is used and kept.
                 nullable: true
                 pattern: ^[0-9]+\.[0-9]+\.[0-9]+([-+.][0-9A-Za-z.+-]*)?$
@@ -4531,9 +4531,7 @@ spec:
                 nullable: true
                 type: string
               leaseCheckpoints:
-                description: >-
-                  Whether a new leader continues the remaining time of leases. It is set at
-                  creation, from operator 0.2.5 on.
+                description: "Always true: the operator starts members with the feature gate LeaseCheckpoint, unless spec.etcd.extraArgs replaces its gates."
                 type: boolean
               members:
                 description: The members, ordered by number.
@@ -4568,6 +4566,11 @@ spec:
                       description: Node of its pod, or of its last pod.
                       nullable: true
                       type: string
+                    outOfMemory:
+                      description: >-
+                        Whether its server was killed for exceeding its memory limit, and has not been
+                        ready since.
+                      type: boolean
                     phase:
                       description: State of the member.
                       enum:
@@ -4962,6 +4965,11 @@ spec:
                 description: The role of this site, and the lag of a standby.
                 nullable: true
                 properties:
+                  awaitsConfirmation:
+                    description: >-
+                      Whether the demotion in the spec may be outdated, and waits for the annotation
+                      cairn.dev/demote.
+                    type: boolean
                   demotedFor:
                     description: >-
                       The successor for which the operator has fenced it. The operator lifts only
@@ -5091,7 +5099,7 @@ spec:
                   x-kubernetes-int-or-string: true
                 description: >-
                   Resource requests of the server's container if spec.pod.resources is unset. Set
-                  at creation; absent in clusters that are older than this field.
+                  at creation.
                 nullable: true
                 type: object
               runningVersion:
@@ -5157,7 +5165,7 @@ spec:
                               type: string
                             type: array
                           uncheckedMembers:
-                            description: "Running members whose clients are not known: they do not respond, or their server is too old to report them."
+                            description: "Running members whose clients are not known: they do not respond."
                             items:
                               type: string
                             type: array
@@ -5235,7 +5243,7 @@ spec:
                               type: string
                             type: array
                           uncheckedMembers:
-                            description: "Running members whose clients are not known: they do not respond, or their server is too old to report them."
+                            description: "Running members whose clients are not known: they do not respond."
                             items:
                               type: string
                             type: array

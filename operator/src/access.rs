@@ -613,7 +613,6 @@ impl<'a, E: Etcd, S: Session> Pass<'a, E, S> {
                     version: "",
                     restart: None,
                     requests: None,
-                    lease_checkpoints: false,
                     takes_archive: None,
                     settings: &cluster.settings,
                 };

@@ -98,7 +98,6 @@ impl<E: Etcd> Executor<'_, E> {
             version: &version,
             restart: observed.template.restart.as_deref(),
             requests: observed.status.requests.as_ref(),
-            lease_checkpoints: observed.status.lease_checkpoints,
             settings: &observed.settings,
             takes_archive: observed.annotations.get(TAKE_ARCHIVE).map(String::as_str),
         }

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use contract::{backup::Report, clients::Client};
+use contract::{backup::Report, clients::Client, health};
 use futures::future::join_all;
 use http::{HeaderValue, Request, Response};
 use mtls::{
@@ -390,6 +390,7 @@ impl Etcd for Grpc {
         let metadata = |key: &str| response.metadata().get(key)?.to_str().ok();
         let last_entry = metadata(LAST_ENTRY).and_then(Entry::read);
         let snapshot_room = metadata(SNAPSHOT_ROOM_METADATA_KEY).and_then(SnapshotRoom::read);
+        let health = metadata(health::METADATA_KEY).and_then(health::Problem::read);
         let response = response.into_inner();
         let header = response.header.unwrap_or_default();
 
@@ -407,6 +408,7 @@ impl Etcd for Grpc {
             raft_term: response.raft_term,
             last_entry,
             snapshot_room,
+            health,
             errors: response.errors,
             storage: versions::parse_version(&response.storage_version),
             downgrade_target: response

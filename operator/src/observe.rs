@@ -84,7 +84,6 @@ pub async fn observe<E: Etcd>(
         restart: restart.as_deref(),
         takes_archive: cluster.annotations().get(TAKE_ARCHIVE).map(String::as_str),
         requests: None,
-        lease_checkpoints: false,
         settings,
     };
     let mut observed = observe_cluster_object(&cluster, &desired, now, failure);
@@ -106,7 +105,6 @@ pub async fn observe<E: Etcd>(
     desired.names = &names_with_tls_mode;
     desired.version = &version;
     desired.requests = requests.as_ref();
-    desired.lease_checkpoints = observed.status.lease_checkpoints;
     observed.template = desired.template_id();
 
     certificates::read_external_certificates(client, &mut observed).await?;

@@ -6,10 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The prefix of the error of `cairn backup list` if, and only if, nothing was ever written to that location. The
-/// operator starts an empty cluster after this error. Older versions print it too, so it must never change.
-pub const NO_ARCHIVE: &str = "Error: there is no archive in ";
-/// The environment variable with the [`Writer`], as JSON. It is no flag, because older servers would refuse that.
+/// The environment variable with the [`Writer`], as JSON.
 pub const WRITER_VARIABLE: &str = "CAIRN_ARCHIVE_WRITER";
 /// With this environment variable, a command exits with the code of its [`TaskFailure`]. Users' scripts expect 1.
 pub const FAILURE_CODES_VARIABLE: &str = "CAIRN_FAILURE_CODES";
@@ -32,28 +29,18 @@ pub struct Writer {
 /// The failures of a task that the operator treats in a way of their own. Each number is an exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TaskFailure {
-    /// See [`NO_ARCHIVE`].
+    /// Nothing was ever written to the location of the archive. The operator starts an empty cluster only after this.
     NoArchive = 80,
     /// The plan of an undo was reverted, and cannot be resumed.
     PlanReverted = 81,
-    /// The server is too old for the command, and so for this code too.
-    UnknownCommand = 82,
 }
 
 impl TaskFailure {
-    /// Recognizes the failure by a task's exit code. Servers before 0.2.9 exit with 1, and tell it in words.
-    pub fn of(exit_code: i32, error: &str) -> Option<Self> {
-        [
-            (NO_ARCHIVE, Self::NoArchive),
-            ("and then reverted", Self::PlanReverted),
-            ("not a valid flag or command", Self::UnknownCommand),
-        ]
-        .into_iter()
-        .find(|(words, failure)| {
-            exit_code == *failure as i32
-                || (exit_code < Self::NoArchive as i32 && error.contains(words))
-        })
-        .map(|(_, failure)| failure)
+    /// The failure with this exit code.
+    pub fn of(exit_code: i32) -> Option<Self> {
+        [Self::NoArchive, Self::PlanReverted]
+            .into_iter()
+            .find(|failure| exit_code == *failure as i32)
     }
 }
 

@@ -404,9 +404,6 @@ fn decide_without_data(record: Option<&Record>, has_acted_on_record: bool, pod: 
     }
 }
 
-/// A standby's problem names this command if only a person can decide about its copy. Before 0.2.9, nothing else says so.
-pub const REJOIN_ADVICE: &str = "'cairn standby rejoin'";
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -18,7 +18,7 @@ const RESERVE_DIVISOR: u64 = 10;
 /// How a member receives the state of another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transfer {
-    /// As etcd's database file, from which it builds an engine. etcd and earlier versions of Cairn send this.
+    /// As etcd's database file, from which it builds an engine. etcd sends this.
     Database,
     /// As the files of an engine, which are used as they are.
     EngineFiles,
@@ -45,14 +45,12 @@ pub fn free_bytes_to_receive(database_bytes: u64, engine_bytes: u64, transfer: T
     }
 }
 
-/// Smallest disk, in bytes, on which a member with a `dbSize` of `bytes` can receive a snapshot.
-pub fn min_disk_bytes(bytes: u64, transfer: Transfer) -> u64 {
+/// Smallest disk, in bytes, on which a member with a `dbSize` of `bytes` can receive the files of an engine.
+pub fn min_disk_bytes(bytes: u64) -> u64 {
     // The old engine and the new one are on the disk at the same time.
-    let factor = match transfer {
-        Transfer::Database => 2 * ENGINE_FACTOR + FILE_FACTOR,
-        Transfer::EngineFiles => 2 * ENGINE_FACTOR,
-    };
-    bytes.saturating_mul(factor).saturating_add(OVERHEAD_BYTES)
+    bytes
+        .saturating_mul(2 * ENGINE_FACTOR)
+        .saturating_add(OVERHEAD_BYTES)
 }
 
 #[cfg(test)]
@@ -63,14 +61,15 @@ mod tests {
 
     #[test]
     fn a_disk_of_this_size_can_install_a_snapshot() {
-        // (kind of transfer, expected disk size as a multiple of `dbSize`)
-        for (transfer, factor) in [(Transfer::Database, 5), (Transfer::EngineFiles, 4)] {
-            let disk = min_disk_bytes(GIB, transfer);
-            assert_eq!(disk, factor * GIB + OVERHEAD_BYTES);
-            let engine_bytes = GIB * ENGINE_FACTOR;
-            assert!(disk - engine_bytes > free_bytes_to_receive(GIB, engine_bytes, transfer));
-            assert_eq!(min_disk_bytes(0, transfer), OVERHEAD_BYTES);
-            assert_eq!(min_disk_bytes(u64::MAX, transfer), u64::MAX);
+        let disk = min_disk_bytes(GIB);
+        assert_eq!(disk, 4 * GIB + OVERHEAD_BYTES);
+        let engine_bytes = GIB * ENGINE_FACTOR;
+        assert!(
+            disk - engine_bytes > free_bytes_to_receive(GIB, engine_bytes, Transfer::EngineFiles)
+        );
+        assert_eq!(min_disk_bytes(0), OVERHEAD_BYTES);
+        assert_eq!(min_disk_bytes(u64::MAX), u64::MAX);
+        for transfer in [Transfer::Database, Transfer::EngineFiles] {
             assert_eq!(
                 free_bytes_to_receive(u64::MAX, u64::MAX, transfer),
                 u64::MAX

@@ -2,16 +2,16 @@
 
 use std::os::unix::fs::symlink;
 
-use contract::backup::{FAILURE_CODES_VARIABLE, NO_ARCHIVE, TaskFailure};
+use contract::backup::{FAILURE_CODES_VARIABLE, TaskFailure};
 
 use super::*;
 
 fn is_reported_empty(store: &Store) -> bool {
     let output = store.run(&["list"]);
     let errors = String::from_utf8_lossy(&output.stderr);
-    let is_empty = output.status.code() == Some(1) && errors.contains(NO_ARCHIVE);
+    let is_empty = output.status.code() == Some(1) && errors.contains("there is no archive in ");
 
-    // Operators before 0.2.9 read the words, and later ones the code.
+    // Users read the words, and the operator reads the code.
     let output = store
         .command(&["list"])
         .env(FAILURE_CODES_VARIABLE, "true")

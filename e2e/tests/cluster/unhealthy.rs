@@ -12,8 +12,8 @@ use e2e::{
 };
 use proto::{
     etcdserverpb::{
-        LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, kv_client::KvClient,
-        lease_client::LeaseClient,
+        LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, StatusRequest,
+        kv_client::KvClient, lease_client::LeaseClient, maintenance_client::MaintenanceClient,
     },
     health::{
         HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
@@ -137,6 +137,12 @@ async fn slow_leader_drains_until_the_quorum_needs_it() {
             .contains("cairn_member_unhealthy{reason=\"SlowDisk\"} 1")
     );
     assert_eq!(grpc_health(slow).await, ServingStatus::NotServing);
+    let mut maintenance = MaintenanceClient::new(channel(slow.url()));
+    let response = maintenance.status(StatusRequest {}).await.unwrap();
+    assert_eq!(
+        response.metadata().get("cairn-health").unwrap(),
+        r#"{"isDraining":true,"reason":"SlowDisk"}"#
+    );
     assert!(slow.log().contains(UNHEALTHY));
     let overview = crate::commands::console::fetch_overview(&format!(
         "{},{}",

@@ -270,10 +270,7 @@ fn chart_crds_match_generated_and_are_kept() {
     for name in file_names("crds/yaml") {
         let original = fs::read(root().join("crds/yaml").join(&name)).unwrap();
         let copy = fs::read(root().join(&chart_folder).join(&name)).unwrap();
-        assert!(
-            original == copy,
-            "{name}: run `cargo run -p crds --bin crdgen`"
-        );
+        assert!(original == copy, "{name}: run `make generate`");
     }
 
     let keep_annotation = "helm.sh/resource-policy";

@@ -49,7 +49,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("rest", Io, "budget proto"),
     ("spans", Io, "address"),
     ("tls", Io, "reload x509"),
-    ("archive", Io, "address proto tls"),
+    ("archive", Io, "address proto tls units"),
     ("connector", Io, "address tls"),
     ("client", Io, "address config connector contract proto tls"),
     ("discovery", Io, "address client proto tls"),
@@ -60,7 +60,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("oidc", Io, "address jwt reload tls units"),
     ("proxy", Io, "address connector metrics proto tls"),
     // (crate, layer, the workspace crates that it may depend on)
-    ("api", Io, "audit budget failpoint http2 limiter logging metrics proto rest spans state succession"),
+    ("api", Io, "audit budget contract failpoint http2 limiter logging metrics proto rest spans state succession"),
     ("inspect", Io, "client mvcc proto succession units"),
     ("console", Io, "client contract inspect proto succession"),
     ("mcp", Io, "client inspect metrics oidc proto"),
@@ -69,7 +69,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("process", Io, "logging"),
     ("sim", Io, "checker consensus mvcc proto state succession wal watch"),
     ("datadir", Io, "bolt config consensus contract cutover engine failpoint mvcc peer process proto snapshot state \
-        succession wal"),
+        succession units wal"),
     ("follower", Io, "client config contract cutover datadir engine failpoint metrics mvcc peer process proto \
         snapshot state succession wal x509"),
     ("standby", Io, "archive client config contract datadir engine failpoint metrics mvcc peer process \
@@ -79,10 +79,10 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("listen", Io, "api budget config contract http2 process spans tls"),
     ("operator", Io, "contract crds cutover limiter mtls planner plugin proto spans succession tls"),
     ("archiver", Io, "archive bolt client config contract datadir engine inspect listen logging metrics mvcc \
-        process proto snapshot state succession syntax"),
+        process proto snapshot state succession syntax units"),
     ("cli", Io, "address api archiver budget client config console contract cutover datadir discovery engine \
         failpoint follower inspect listen logging mcp metrics mvcc oidc process proto proxy snapshot state \
-        succession syntax tls wal"),
+        succession syntax tls units wal"),
     ("node", Io, "api archive audit budget client config consensus contract cutover datadir discovery engine \
         failpoint follower http2 jwt limiter listen logging metrics mvcc oidc peer process proto reload \
         snapshot spans standby state succession tls wal watch"),

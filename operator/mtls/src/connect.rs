@@ -544,7 +544,7 @@ impl Dialer {
     /// Fetches the clients that are connected to a member with a certificate, except the operator.
     ///
     /// # Errors
-    /// The member does not respond, or its server is too old to report them.
+    /// The member does not respond, or does not use TLS.
     pub async fn fetch_clients(
         &self,
         address: &str,

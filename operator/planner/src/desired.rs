@@ -50,9 +50,6 @@ pub const DATA_MOUNT_PATH: &str = "/var/lib/cairn";
 /// differently.
 pub const MAX_LEARNERS: usize = 2;
 
-/// Without checkpoints, each election gives all leases their whole TTL again, so long ones may never expire.
-pub(crate) const GATES_WITH_CHECKPOINTS: &str = "CompactHashCheck=true,LeaseCheckpoint=true";
-
 /// The server's flag for the maximum database size, in bytes.
 pub(crate) const QUOTA_FLAG: &str = "--quota-backend-bytes";
 
@@ -85,8 +82,6 @@ pub struct Desired<'a> {
     pub takes_archive: Option<&'a str>,
     /// The resource requests of the server's container that are recorded in the status.
     pub requests: Option<&'a Requests>,
-    /// `status.leaseCheckpoints`.
-    pub lease_checkpoints: bool,
     /// The operator's settings.
     pub settings: &'a Settings,
 }
@@ -111,20 +106,6 @@ pub fn resource_requests(
     };
     let pod = set.spec.as_ref()?.template.spec.as_ref()?;
     pod.containers.first()?.resources.as_ref()?.requests.clone()
-}
-
-/// Whether members checkpoint leases: in a new cluster, and otherwise as before. See [`resource_requests`].
-pub fn has_lease_checkpoints(status: &EtcdClusterStatus, stateful_sets: &[&StatefulSet]) -> bool {
-    if status.version.is_some() {
-        return status.lease_checkpoints;
-    }
-    let pods = stateful_sets
-        .iter()
-        .filter_map(|set| set.spec.as_ref()?.template.spec.as_ref());
-    let mut flags = pods
-        .flat_map(|pod| &pod.containers)
-        .flat_map(|container| container.args.iter().flatten());
-    stateful_sets.is_empty() || flags.any(|flag| flag.ends_with(GATES_WITH_CHECKPOINTS))
 }
 
 /// Converts JSON to a typed object. `object` names it in the error.
@@ -188,7 +169,7 @@ impl<'a> Desired<'a> {
             full_hash: hash(&json!([self.pod_labels(0), pod.annotations, self.pod(0)])),
             version: self.version.to_owned(),
             restart: self.restart.map(str::to_owned),
-            tls_mode: Some(self.names.tls_mode()),
+            tls_mode: self.names.tls_mode(),
         }
     }
 
@@ -401,7 +382,7 @@ mod tests {
     fn settings() -> Settings {
         Settings {
             server_image: "registry.example/cairn".into(),
-            version: "0.1.0".into(),
+            version: "0.3.0".into(),
             releases: crate::versions::RELEASES,
             cluster_domain: "cluster.local".into(),
             namespace: "cairn-system".into(),
@@ -442,10 +423,9 @@ mod tests {
         inspect(Desired {
             names: &names(),
             spec: &spec,
-            version: "0.1.0",
+            version: "0.3.0",
             restart: None,
             requests: None,
-            lease_checkpoints: false,
             takes_archive: None,
             settings: &settings(),
         })
@@ -507,15 +487,14 @@ mod tests {
     #[test]
     fn default_requests_apply_only_to_new_clusters() {
         let empty_status = EtcdClusterStatus::default();
-        // The status of an older cluster has a version and no requests.
-        let older_status = EtcdClusterStatus {
-            version: Some("0.1.0".into()),
+        let status_without_requests = EtcdClusterStatus {
+            version: Some("0.3.0".into()),
             ..EtcdClusterStatus::default()
         };
         let defaults = json!({ "requests": { "cpu": "100m", "memory": "256Mi" } });
         let new_member = build_member(&empty_status, &[], None);
         assert_eq!(new_member.resources, defaults);
-        let old_member = build_member(&older_status, &[], None);
+        let old_member = build_member(&status_without_requests, &[], None);
         assert_eq!(old_member.resources, Value::Null);
 
         // Neither a newer operator nor a lost status adds resource requests to the pods of running members.
@@ -642,7 +621,7 @@ mod tests {
             "--quota-backend-bytes=2147483648",
             "--initial-advertise-peer-urls=http://db-0-0.db-peer.prod.svc:2380",
             "--snapshot-count=5000",
-            "--feature-gates=CompactHashCheck=true",
+            "--feature-gates=CompactHashCheck=true,LeaseCheckpoint=true",
             "--corrupt-check-time=4h",
         ] {
             assert!(

@@ -79,10 +79,12 @@ pub struct StatusReport {
     pub raft_index: u64,
     /// Its term.
     pub raft_term: u64,
-    /// The last entry of its log, committed or not. etcd and older Cairn versions do not report it.
+    /// The last entry of its log, committed or not. `None` until it has synced one.
     pub last_entry: Option<Entry>,
-    /// Disk space for a snapshot. Only servers that can transfer snapshots as engine files report it.
+    /// Disk space for a snapshot. `None` until the member has measured it.
     pub snapshot_room: Option<SnapshotRoom>,
+    /// Why it is unhealthy, if it says so. Without this, a member with an error counts as down for an unknown cause.
+    pub health: Option<contract::health::Problem>,
     /// The errors that it reports.
     pub errors: Vec<String>,
     /// The storage version of its database, if it reports one.

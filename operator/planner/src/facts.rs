@@ -264,7 +264,8 @@ impl<'a> Facts<'a> {
         let voters = self.voters.len();
         // A member with a slow disk still votes. To remove it before its successor joins would cost fault tolerance.
         let is_only_slow = |number: &i64| {
-            self.status_of(*number).is_some() && drain_reason(self, *number) == Some("SlowDisk")
+            self.status_of(*number).is_some()
+                && drain_reason(self, *number) == Some(contract::health::Reason::SlowDisk)
         };
         let connected =
             self.healthy_voter_count() + self.voter_numbers().filter(is_only_slow).count();

@@ -515,9 +515,10 @@ impl Side {
 }
 
 /// The TLS mode of a member: which connections its client and peer ports accept.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TlsMode {
     /// Only plain connections.
+    #[default]
     Plain,
     /// Plain and TLS connections, while TLS is switched on or off.
     Both,

@@ -241,7 +241,7 @@ pub struct CaBundles {
     pub client: String,
     /// The peer CA bundle, in PEM form.
     pub peer: String,
-    /// When the client CA bundle last changed. Older operators did not record it.
+    /// When the client CA bundle last changed.
     pub since: Option<Timestamp>,
 }
 

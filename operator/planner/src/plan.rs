@@ -52,8 +52,6 @@ pub fn plan(observed: &Observed) -> Plan {
     verdict.stalled = problems::most_urgent(&facts, &status, &verdict);
 
     if let Some(operation) = &mut status.operation {
-        // Set the name in each pass, because an earlier operator may have begun the operation without it.
-        operation.member_name = Some(observed.names.member(operation.member));
         operation.step = verdict.step.name().to_owned();
         let failed_attempts = match &observed.failure {
             Some(failure) if failure.step == operation.step => failure.attempts,

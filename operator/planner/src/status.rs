@@ -252,7 +252,8 @@ fn member_status(
             .then(|| down_since.unwrap_or(Time(facts.observed.now))),
         drain_reason: drain_reason(facts, number)
             .filter(|_| phase != MemberPhase::Stopped)
-            .map(str::to_owned),
+            .map(|reason| reason.name().to_owned()),
+        out_of_memory: !ready && member.pod.as_ref().is_some_and(|pod| pod.out_of_memory),
         message: describe_problem(facts, number, member, phase),
     }
 }

@@ -42,7 +42,7 @@ pub fn text((major, minor): Number) -> String {
 /// The index of a version in `releases`. For an unknown version, the error says what to do.
 fn release_index(releases: &[Release], version: &str) -> Result<usize, String> {
     let number = parse_version(version)
-        .ok_or_else(|| format!("{version} is not a version such as 0.1.0"))?;
+        .ok_or_else(|| format!("{version} is not a version such as 0.3.0"))?;
     let index = releases.iter().position(|release| release.cairn == number);
     index.ok_or_else(|| match releases.last() {
         // The user wrote a version of etcd: it has etcd's major number, which is far above Cairn's.
@@ -59,6 +59,10 @@ fn release_index(releases: &[Release], version: &str) -> Result<usize, String> {
         Some(newest) if newest.cairn < number => format!(
             "this operator supports releases up to {}, not version {version}: upgrade the operator first",
             text(newest.cairn)
+        ),
+        Some(_) if number < releases[0].cairn => format!(
+            "this operator does not support version {version}: upgrade members that run it to {} with an earlier operator",
+            text(releases[0].cairn)
         ),
         _ => format!("this operator does not support version {version}"),
     })
@@ -114,11 +118,6 @@ pub fn highest_version<'a>(versions: impl Iterator<Item = &'a str>) -> Option<&'
     known.max().map(|(_, version)| version)
 }
 
-/// Whether this server's `undo` saves its plan, and checks the history.
-pub(crate) fn saves_undo_plans(version: &str) -> bool {
-    highest_version(["0.2.5", version].into_iter()) == Some(version)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -159,6 +158,7 @@ mod tests {
             (&[], "1.2.0", "upgrade the operator"),
             (&[], "0.3.0", "does not support version"),
             (&[], "0.0.9", "does not support version"),
+            (&["0.0.9"], "0.1.0", "to 0.1 with an earlier operator"),
             (&[], "0.1", "is not a version"),
             (&["0.1.0"], "0.1.7", ""),
             (&["0.1.7"], "0.1.0-rc.1", ""),

@@ -24,6 +24,9 @@ struct TableRow {
     cells: Vec<(&'static str, &'static str)>,
 }
 
+/// Ends a cell that only refers to other tables.
+const REFERENCE_MARK: &str = "<!-- reference -->";
+
 /// Parses the rows of all Markdown tables in `conditions.md`.
 fn rows() -> Vec<TableRow> {
     let mut rows = Vec::new();
@@ -158,7 +161,7 @@ fn find_table_rows(name: &str) -> Vec<TableRow> {
         let is_reference = row
             .cells
             .iter()
-            .all(|(_, cell)| cell.starts_with("See the table"));
+            .all(|(_, cell)| cell.ends_with(REFERENCE_MARK));
         row.names.iter().any(|row_name| row_name == name) && !is_reference
     });
     rows

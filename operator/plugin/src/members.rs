@@ -44,7 +44,7 @@ pub struct LiveStatus {
     pub committed: u64,
     /// Index of the last applied log entry.
     pub applied: u64,
-    /// Term and index of the last log entry. Older versions report only committed entries.
+    /// Term and index of the last log entry.
     pub last_entry: (u64, u64),
     /// Size of the database, in bytes.
     pub db_size: u64,
@@ -159,7 +159,7 @@ impl Connection {
             revision: header.revision,
             committed: status.raft_index,
             applied: status.raft_applied_index,
-            // Older versions do not report their last entry, so their commit index stands in for it.
+            // A member that has synced no entry reports none.
             last_entry: last_entry.unwrap_or((status.raft_term, status.raft_index)),
             db_size: bytes(status.db_size),
             db_in_use: bytes(status.db_size_in_use),

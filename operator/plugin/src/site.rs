@@ -41,10 +41,9 @@ pub fn role(cluster: &EtcdCluster) -> Option<SiteRole> {
 pub fn refusal(cluster: &EtcdCluster) -> Option<String> {
     let stalled = cluster.true_condition(STALLED)?;
     // An annotation makes no new generation, so the status may still ask for it.
-    let is_answered = cluster
-        .annotations()
-        .get(DEMOTE)
-        .is_some_and(|id| stalled.message.contains(&format!("{DEMOTE}={id}")));
+    let cluster_id = cluster.status.as_ref()?.cluster_id.as_ref();
+    let is_answered = status(cluster).is_some_and(|site| site.awaits_confirmation)
+        && cluster.annotations().get(DEMOTE) == cluster_id;
     (REFUSALS.contains(&stalled.reason.as_str()) && !is_answered).then(|| {
         format!(
             "{}. The request stays in the spec, and is retried",
@@ -223,4 +222,32 @@ fn plan_rejoin(cluster: &EtcdCluster) -> Result<Change> {
         patch["metadata"] = json!({ "annotations": { REJOIN: cluster_id } });
     }
     Ok(change)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_for_a_confirmation_is_no_refusal_once_it_is_given() {
+        // (whether the status asks for the annotation, its value, whether the demotion counts as refused)
+        for (awaits_confirmation, annotation, is_refused) in
+            [(true, "c1", false), (true, "c0", true), (false, "c1", true)]
+        {
+            let cluster = json!({
+                "metadata": { "annotations": { DEMOTE: annotation } },
+                "spec": {},
+                "status": {
+                    "clusterID": "c1",
+                    "replication": { "role": "Primary", "awaitsConfirmation": awaits_confirmation },
+                    "conditions": [{
+                        "type": STALLED, "status": "True", "reason": "DemotionRefused", "message": "",
+                        "lastTransitionTime": "2026-01-01T00:00:00Z",
+                    }],
+                },
+            });
+            let cluster = serde_json::from_value(cluster).unwrap();
+            assert_eq!(refusal(&cluster).is_some(), is_refused, "{cluster:?}");
+        }
+    }
 }

@@ -219,10 +219,7 @@ pub async fn fetch_presented_certificates<E: Etcd>(
             let pod = observed.pki.pods.get(&number)?;
             let template = &observed.members.get(&number)?.pod.as_ref()?.template;
             // Skip the member unless both the cluster and its running pod use certificates.
-            let tls_modes = [
-                observed.names.tls_mode(),
-                template.effective_tls_mode(&observed.names),
-            ];
+            let tls_modes = [observed.names.tls_mode(), template.tls_mode];
             if !tls_modes.iter().all(|tls_mode| tls_mode.has_certificates()) {
                 return None;
             }

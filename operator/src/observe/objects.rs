@@ -16,12 +16,11 @@ use k8s_openapi::{
 use kube::{Client, Resource, ResourceExt};
 use planner::{
     common::{Kind, Relabel, is_affected},
-    desired::{Desired, has_desired_fields, has_lease_checkpoints, resource_requests},
+    desired::{Desired, has_desired_fields, resource_requests},
     metadata::{ObjectVersion, annotation, is_adopted_orphan, is_labelled},
     names::{self, Names, TlsMode},
     observed::{
         Budget, Observed, Policy,
-        certificates::pod_tls_mode,
         member::{find_wal_pvc, parse_pvc, parse_record, parse_stateful_set},
         pod::parse_pod,
     },
@@ -184,7 +183,7 @@ impl Objects {
         let stateful_sets = filter_by_cluster_uid(&self.stateful_sets, names);
         let volumes = filter_by_cluster_uid(&self.volumes, names);
         observed.status.requests = resource_requests(&observed.status, &stateful_sets);
-        observed.status.lease_checkpoints = has_lease_checkpoints(&observed.status, &stateful_sets);
+        observed.status.lease_checkpoints = true;
 
         let identity = volumes
             .iter()
@@ -193,14 +192,14 @@ impl Objects {
             observed.names.identity = identity;
         }
 
-        let template_modes = stateful_sets
+        let templates = stateful_sets
             .iter()
-            .filter_map(|set| Some(&set.spec.as_ref()?.template))
-            .map(|pod| pod_tls_mode(pod.metadata.as_ref(), pod.spec.as_ref()));
-        let pod_modes = filter_by_cluster_uid(&self.member_pods, names)
-            .into_iter()
-            .map(|pod| pod_tls_mode(Some(&pod.metadata), pod.spec.as_ref()));
-        let mut tls_modes: Vec<TlsMode> = template_modes.chain(pod_modes).collect();
+            .filter_map(|set| set.spec.as_ref()?.template.metadata.as_ref());
+        let pods = filter_by_cluster_uid(&self.member_pods, names);
+        let mut tls_modes: Vec<TlsMode> = templates
+            .chain(pods.iter().map(|pod| &pod.metadata))
+            .filter_map(|metadata| TlsMode::read(metadata.annotations.as_ref()?))
+            .collect();
         if tls_modes.is_empty() {
             // A cluster that adopts the PVCs of a deleted one has no StatefulSets or pods yet, so the PVCs decide.
             tls_modes.extend(
@@ -261,11 +260,7 @@ impl Objects {
         for pod in filter_by_cluster_uid(&self.member_pods, names) {
             if let Some(number) = member_of_pod(pod, names) {
                 let member = observed.members.entry(number).or_default();
-                let mut parsed = parse_pod(pod);
-                if let Some(set) = &member.stateful_set {
-                    parsed.inherit_spec_hash(&set.template);
-                }
-                member.pod = Some(parsed);
+                member.pod = Some(parse_pod(pod));
                 observed.pki.record_pod(number, &pod.metadata);
             }
         }

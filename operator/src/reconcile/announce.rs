@@ -7,7 +7,7 @@ use crds::{
 };
 use planner::{
     event::EventType,
-    observed::{Observed, pod::OUT_OF_MEMORY},
+    observed::{Observed, pod::OUT_OF_MEMORY_ADVICE},
     recovery::report::recovery_message,
     sites::migration::helm_advice,
     step::{EtcdStep, PodStep, SetStep, Step, VolumeStep, migration::MigrationStep},
@@ -193,19 +193,15 @@ impl<E: Etcd> Context<E> {
 
     /// Publishes an event for a server that ran out of memory, because the status shows that only until it is ready.
     async fn announce_out_of_memory(&self, observed: &Observed, status: &EtcdClusterStatus) {
-        let previous_members = &observed.status.members;
-        for member in &status.members {
-            let Some(message) = &member.message else {
-                continue;
-            };
-            let previous_message = previous_members
-                .iter()
-                .find(|previous| previous.name == member.name)
-                .and_then(|previous| previous.message.as_ref());
-            let was_reported =
-                previous_message.is_some_and(|previous| previous.contains(OUT_OF_MEMORY));
-            if message.contains(OUT_OF_MEMORY) && !was_reported {
-                let note = format!("member {}: {message}", member.name);
+        for member in status.members.iter().filter(|member| member.out_of_memory) {
+            let mut previous_members = observed.status.members.iter();
+            let was_reported = previous_members
+                .any(|previous| previous.name == member.name && previous.out_of_memory);
+            if !was_reported {
+                let note = format!(
+                    "member {}: its server ran {OUT_OF_MEMORY_ADVICE}",
+                    member.name
+                );
                 self.publish_event(
                     observed,
                     EventType::Warning,

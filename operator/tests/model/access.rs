@@ -761,7 +761,7 @@ fn recreated_objects_adopt_restored_users() {
     }));
 }
 
-/// etcd has no endpoint that lists its clients, so it serves as the example of a Cairn server too old to have one.
+/// etcd has no endpoint that lists its clients, so it serves as the example of a call that fails.
 #[tokio::test]
 async fn client_list_of_real_member_omits_operator() {
     const TIMEOUT: Duration = Duration::from_secs(60);

@@ -234,12 +234,6 @@ fn undo_runs_once_and_replaces_no_member() {
     assert!(!object_or_null(&world, "pods", "db-0-0").is_null());
 }
 
-fn spec_with_saved_plans() -> Box<EtcdClusterSpec> {
-    let mut spec = backup_spec_with_replicas(1);
-    spec.version = Some("0.2.5".into());
-    spec
-}
-
 fn plan_volume(world: &World) -> Option<String> {
     let pvcs = world.store.list_objects("persistentvolumeclaims");
     pvcs.iter()
@@ -284,7 +278,7 @@ fn plan_of_an_undo_outlasts_its_pod_and_is_reverted() {
         Action::ChangeWorld(|world| world.store.remove("etcdrestores", "undo"))
             .then_wait_for(Expect::Predicate(|world| plan_volume(world).is_none())),
     ];
-    let scenario = scenario_with_backups(spec_with_saved_plans(), steps);
+    let scenario = scenario_with_backups(backup_spec_with_replicas(1), steps);
     assert_survives_faults("revert", &scenario, FaultPoints::every_write_after_steps(4));
 }
 
@@ -312,7 +306,7 @@ fn undo_runs_once_without_a_volume_for_its_plan() {
             Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_wait_for(RESTORE_COMPLETED),
         ],
     ] {
-        let world = world_after(&scenario_with_backups(spec_with_saved_plans(), steps));
+        let world = world_after(&scenario_with_backups(backup_spec_with_replicas(1), steps));
         let status = restore_status(&world);
         assert!(
             string_of(&status["message"]).contains("has no PVC"),
@@ -1058,30 +1052,6 @@ fn each_cloud_gets_its_identity_and_no_other() {
             );
         }
     }
-}
-
-#[test]
-fn too_old_archiver_is_reported() {
-    // An old archiver exits with its help text when it gets a flag that it does not know.
-    let crash_archiver_with_help_text: fn(&mut World) = |world| {
-        let help = "  --user string    username[:password]\n  --verify    verify each new base\n";
-        let terminated = json!({ "terminated": { "exitCode": 1, "message": help } });
-        let container = json!({
-            "name": "cairn", "image": "", "imageID": "", "ready": false, "restartCount": 1, "state": terminated,
-        });
-        let status = json!({ "phase": "Running", "containerStatuses": [container] });
-        // `g1` is the pod of the first generation of the archiver's Deployment.
-        world.store.set_status("pods", "db-backup-g1", status);
-    };
-
-    let archiver_fails =
-        Expect::Predicate(|world| backup_condition_has_reason(world, "ArchiverFailing"));
-    let world = world_after(&scenario_with_backups(
-        backup_spec_with_replicas(1),
-        vec![Action::ChangeWorld(crash_archiver_with_help_text).then_wait_for(archiver_fails)],
-    ));
-    let message = world.condition(BACKUP_HEALTHY).message;
-    assert!(message.contains("Set a newer spec.version"), "{message}");
 }
 
 #[test]

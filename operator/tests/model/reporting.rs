@@ -109,11 +109,19 @@ fn out_of_memory_event_names_the_member() {
         Action::RaiseMemoryNeedTo4Gi.then_continue(),
         Action::ReconcileTimes(PASSES_TO_REACT).then_continue(),
     ]);
+    assert!(
+        sim.status()
+            .members
+            .iter()
+            .all(|member| member.out_of_memory)
+    );
     let world = sim.world.lock();
     let events = world.store.list_objects("events");
     let notes: BTreeSet<String> = events
         .iter()
         .filter(|event| event["reason"] == "OutOfMemory")
+        // The status is written many times during one outage, and the event is not repeated.
+        .filter(|event| event["series"].is_null())
         .map(|event| string_of(&event["note"]))
         .collect();
     for name in ["db-0", "db-1", "db-2"] {

@@ -114,9 +114,8 @@ fn changes() -> Vec<(&'static str, Scenario)> {
                 primary(),
                 SUPERSEDE,
                 settle(),
-                Action::ChangeWorld(rejoin_slowly).then_wait_for(Expect::Predicate(|world| {
-                    has_role(world, SiteRole::Standby)
-                })),
+                Action::ChangeWorld(rejoin_slowly)
+                    .then_wait_for(Expect::Predicate(|world| world.sites.is_rejoining())),
                 settle(),
                 serve(abandon_other_site),
             ],
@@ -290,6 +289,7 @@ fn old_demotion_does_not_fence_a_site_that_was_promoted_by_force() {
     let confirm = Action::ChangeWorld(|world| {
         assert!(has_role(world, SiteRole::Primary));
         world.edit_cluster(|cluster| {
+            assert_eq!(cluster["status"]["replication"]["awaitsConfirmation"], true);
             cluster["metadata"]["annotations"][planner::names::DEMOTE] =
                 cluster["status"]["clusterID"].clone()
         });

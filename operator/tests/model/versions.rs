@@ -100,22 +100,3 @@ fn final_version_state(sim: &Simulation) -> ClusterVersion {
     let world = sim.world.lock();
     world.cluster_versions().next().unwrap().clone()
 }
-
-#[test]
-fn only_new_clusters_get_lease_checkpoints() {
-    let as_by_earlier_operator = Action::ChangeWorld(|world| {
-        Action::CreateCluster(spec_with_replicas(1)).apply_to(world);
-        world.edit_cluster(|cluster| cluster["status"]["version"] = "0.1.0".into());
-    });
-    for (create, has_checkpoints) in [
-        (Action::CreateCluster(spec_with_replicas(1)), true),
-        (as_by_earlier_operator, false),
-    ] {
-        let sim = run_scenario(&vec![
-            create.then_wait_for(Expect::Ready),
-            Action::WipeStatus.then_wait_for(Expect::MembersUpdatedReason("AllMembersUpdated")),
-        ]);
-        let pod = sim.world.lock().store.pod("db-0-0").unwrap().to_string();
-        assert_eq!(pod.contains("LeaseCheckpoint=true"), has_checkpoints);
-    }
-}

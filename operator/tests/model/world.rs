@@ -170,7 +170,7 @@ pub struct World {
     defragmenting: Option<(u64, u64)>,
     /// The URL schemes that clients use, if the scenario has clients.
     pub client_schemes: BTreeSet<&'static str>,
-    /// The clients that each member reports; `None` for servers that are too old for that.
+    /// The clients that each member reports; `None` if that call fails.
     pub connected_clients: Option<Vec<contract::clients::Client>>,
     /// Whether servers run out of memory unless their limit is 4Gi.
     pub needs_4gi_memory: bool,

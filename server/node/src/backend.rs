@@ -441,7 +441,7 @@ impl Backend for NodeBackend {
         &self.shared.health.eviction
     }
 
-    fn health_problem(&self) -> Option<String> {
+    fn health_problem(&self) -> Option<contract::health::Problem> {
         health::problem(&self.shared)
     }
 

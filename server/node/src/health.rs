@@ -4,6 +4,7 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use api::eviction::{Eviction, Trouble};
 use consensus::health::{Answer, Monitor, Reason, Report, Verdict};
+use contract::health::Problem;
 use futures::future::select_ok;
 use metrics::Text;
 use parking_lot::Mutex;
@@ -116,7 +117,7 @@ pub(crate) fn publish(shared: &Shared, monitor: &Monitor) {
         match notable_reason(verdict) {
             Some(reason) => warn!(
                 ?reason,
-                cause = explain(reason),
+                cause = reported(reason).explanation(),
                 draining = verdict.is_draining,
                 "member is unhealthy"
             ),
@@ -156,15 +157,17 @@ fn notable_reason(verdict: Verdict) -> Option<Reason> {
         .filter(|reason| verdict.is_draining || *reason != Reason::NoLeader)
 }
 
-fn explain(reason: Reason) -> &'static str {
+/// The reason as clients and the operator know it.
+fn reported(reason: Reason) -> contract::health::Reason {
+    use contract::health::Reason as Reported;
     match reason {
-        Reason::NoLeader => "it is cut off from the leader or the quorum",
-        Reason::HungDisk => "a write to its disk hangs",
-        Reason::SlowDisk => "its disk is much slower than those of the others",
-        Reason::StalledApply => "it applies no entries, probably because its data disk hangs",
-        Reason::SlowNetwork => "its network loses or delays packets, or it gets too little CPU",
-        Reason::FarBehind => "it applies entries long after the others",
-        Reason::LowSpace => "its disk is nearly full",
+        Reason::NoLeader => Reported::NoLeader,
+        Reason::HungDisk => Reported::HungDisk,
+        Reason::SlowDisk => Reported::SlowDisk,
+        Reason::StalledApply => Reported::StalledApply,
+        Reason::SlowNetwork => Reported::SlowNetwork,
+        Reason::FarBehind => Reported::FarBehind,
+        Reason::LowSpace => Reported::LowSpace,
     }
 }
 
@@ -192,8 +195,11 @@ fn verdict(shared: &Shared) -> Verdict {
     }
 }
 
-fn describe(reason: Reason, verdict: Verdict) -> String {
-    contract::health::status_error(&format!("{reason:?}"), explain(reason), verdict.is_draining)
+fn to_problem(reason: Reason, verdict: Verdict) -> Problem {
+    Problem {
+        reason: reported(reason),
+        is_draining: verdict.is_draining,
+    }
 }
 
 /// The error for probes.
@@ -209,7 +215,7 @@ pub(crate) fn probe_problem(shared: &Shared) -> Option<String> {
         .filter(|_| verdict.is_draining)
         .or(blocked_by)
         .or(lacks_quorum.then_some(Reason::NoLeader))?;
-    Some(describe(reason, verdict))
+    Some(to_problem(reason, verdict).to_string())
 }
 
 /// Like [`probe_problem`], but first waits until a late write has ended or counts as hung. In etcd the probe's read
@@ -228,12 +234,12 @@ pub(crate) async fn settled_probe_problem(shared: &Shared) -> Option<String> {
 
 /// The error for the member's status. Tools take a member with an error for unusable, so a slow one that keeps its
 /// clients has none.
-pub(crate) fn problem(shared: &Shared) -> Option<String> {
+pub(crate) fn problem(shared: &Shared) -> Option<Problem> {
     let verdict = verdict(shared);
     let reason = verdict.reason.filter(|reason| {
         verdict.is_draining || matches!(reason, Reason::HungDisk | Reason::StalledApply)
     })?;
-    Some(describe(reason, verdict))
+    Some(to_problem(reason, verdict))
 }
 
 pub(crate) fn write_metrics(shared: &Shared, text: &mut Text) {
@@ -259,7 +265,7 @@ pub(crate) fn write_metrics(shared: &Shared, text: &mut Text) {
 }
 
 /// This member's report, such as `well=true connected=true delay-us=1200 round-trip-us=300 lacks-space=false links=2 …`.
-/// Readers ignore further fields. Cairn before 0.2.9 has only the first four.
+/// Readers ignore further fields.
 pub(crate) fn format_report(shared: &Shared) -> String {
     let report = shared.health.state.lock().report;
     let traffic = shared.transport().map(|transport| transport.traffic());
@@ -279,8 +285,8 @@ fn parse_report(text: &str) -> Option<Report> {
     Some(Report {
         is_well: field("well=")?.parse().ok()?,
         can_serve: field("connected=")?.parse().ok()?,
-        lacks_space: field("lacks-space=") == Some("true"),
-        links: field("links=").map_or(Ok(0), str::parse).ok()?,
+        lacks_space: field("lacks-space=")?.parse().ok()?,
+        links: field("links=")?.parse().ok()?,
         round_trip: Duration::from_micros(field("round-trip-us=")?.parse().ok()?),
         delay: Duration::from_micros(field("delay-us=")?.parse().ok()?),
     })

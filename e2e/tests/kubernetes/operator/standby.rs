@@ -33,7 +33,6 @@ fn sites_switch_there_and_back_and_survive_a_loss() {
     fixture.switch_there_and_back();
     fixture.promote_by_force();
     fixture.return_to_old_site_and_rejoin();
-    fixture.return_to_kept_data();
 }
 
 impl Fixture {
@@ -291,50 +290,5 @@ impl Fixture {
         let logs =
             self.run_ok("kubectl -n west logs -l app.kubernetes.io/component=member --tail=-1");
         assert_contains(&logs, &["member.superseded"]);
-    }
-
-    /// West is left as if east and its archive had been lost before the rejoin of an earlier release had a copy.
-    fn return_to_kept_data(&self) {
-        let lost_id = text(&self.status("db")["clusterID"]);
-        self.run_ok(
-            r#"kubectl -n west patch etcd db --type=merge --patch '{"spec":{"replication":{"source":{"archive":null}}}}'"#,
-        );
-        let is_updated = || {
-            let objects =
-                self.run_ok("kubectl -n west get statefulsets -o jsonpath={.items[*].spec}");
-            Ok((!objects.contains("remote-archive")).then_some(()))
-        };
-        self.k8s
-            .wait_for("members without the archive", TIMEOUT, is_updated)
-            .unwrap();
-        self.hibernate_site(WEST, true);
-        self.hibernate_site(NS, true);
-        let volumes = self.run_ok(
-            r#"kubectl get pv -o jsonpath='{range .items[?(@.spec.claimRef.namespace=="west")]}{.spec.local.path} {end}'"#,
-        );
-        for volume in volumes.split_whitespace() {
-            self.run_ok(&format!("rm -r {volume}/data/member"));
-            self.run_ok(&format!(
-                r#"sed -i 's/"hasKeptData":false/"hasKeptData":true/' {volume}/data/cairn-site.json"#
-            ));
-        }
-        self.hibernate_site(WEST, false);
-        let advice = format!("promote --abandon {lost_id}");
-        let is_advised = || {
-            Ok(self
-                .site_status(WEST)
-                .to_string()
-                .contains(&advice)
-                .then_some(()))
-        };
-        self.k8s.wait_for(&advice, TIMEOUT, is_advised).unwrap();
-
-        self.run_ok(&format!(
-            "kubectl cairn promote db -n west --abandon {lost_id} {}",
-            WAIT.1
-        ));
-        self.wait_for_role(WEST, "Primary");
-        self.wait_for_output(WEST, "get fourth", "from-west");
-        self.wait_for_output(WEST, "put sixth from-west", "OK");
     }
 }

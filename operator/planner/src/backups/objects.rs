@@ -4,7 +4,6 @@ use contract::backup::{FAILURE_CODES_VARIABLE, WRITER_VARIABLE, Writer};
 use crds::{
     EtcdBackup, EtcdRestore,
     backup::{ArchiveVolume, Backup, Moment},
-    duration::without_days,
     requests::{Undo, UndoLeases},
 };
 use k8s_openapi::api::{
@@ -25,7 +24,6 @@ use crate::{
         METRICS_PORT, PLAN_VOLUME, SERVING_LABEL, Side, TASK_COMPONENT, TEMPLATE_HASH,
         UNDO_OF_LABEL,
     },
-    versions::saves_undo_plans,
 };
 
 /// How long backups are kept by default: 14 days.
@@ -48,13 +46,10 @@ impl Desired<'_> {
             format!("http://0.0.0.0:{METRICS_PORT}"),
         );
         if let Some(interval) = &backup.base_interval {
-            builder.add_flag("base-interval", without_days(interval));
+            builder.add_flag("base-interval", interval);
         }
         let keep = &backup.keep;
-        builder.add_flag(
-            "keep",
-            without_days(keep.within.as_deref().unwrap_or(DEFAULT_KEEP)),
-        );
+        builder.add_flag("keep", keep.within.as_deref().unwrap_or(DEFAULT_KEEP));
         for (flag, count) in [
             ("last", keep.last),
             ("hourly", keep.hourly),
@@ -120,8 +115,8 @@ impl Desired<'_> {
         self.task_pod(name, self.archive_writer_pod("backup now", backup))
     }
 
-    /// A pod that checks the archive with `backup list`, a command that every server release has. Its result is its
-    /// exit code and, after a failure, the end of its log.
+    /// A pod that checks the archive with `backup list`. Its result is its exit code and, after a failure, the end of
+    /// its log.
     pub fn archive_check_pod(&self, name: &str, backup: &Backup) -> Result<Pod, SpecError> {
         let location = Location::of_backup(self.names, backup);
         let builder = PodBuilder::new("backup list", &location, &self.settings.cluster_domain);
@@ -271,10 +266,7 @@ impl Desired<'_> {
         builder.add_flag("to", undo.to.time.clone().or(revision).unwrap_or_default());
         if let Some(history) = &undo.to.history {
             builder.add_flag("history", history);
-            // Older servers accept any history, and do not know the flag.
-            if saves_undo_plans(self.version) {
-                builder.add_flag("other-history", true);
-            }
+            builder.add_flag("other-history", true);
         }
         builder.add_flag("only-missing", undo.only_missing);
         let leases = match undo.leases {
@@ -321,7 +313,6 @@ impl Desired<'_> {
         let names = self.names;
         let location = Location::of_backup(names, backup);
         let mut builder = PodBuilder::new(command, &location, &self.settings.cluster_domain);
-        // Older images do not know this flag, so it is given only when it is set.
         if backup.allow_unencrypted && is_archive_writer {
             builder.add_flag("allow-unencrypted", true);
         }

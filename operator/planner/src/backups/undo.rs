@@ -27,7 +27,6 @@ use crate::{
     },
     step::{backup::BackupStep, deferred::is_deferred},
     time::saturating_add,
-    versions::saves_undo_plans,
 };
 
 /// How long an undo waits for the PVC of its plan to be bound.
@@ -88,7 +87,7 @@ impl Run<'_> {
             return Ok(self.report_without_pod(request.phase(), message.to_owned()));
         }
 
-        if volume.is_none() && saves_undo_plans(&observed.version()) {
+        if volume.is_none() {
             let create = BackupStep::CreatePlanVolume(self.pod.clone(), Box::new(request.clone()));
             let failure = observed
                 .deferred
@@ -167,11 +166,6 @@ impl Run<'_> {
         let will_restart = task.pod.deleting && volume.is_some();
         let status = match task.result(self.facts.observed.now) {
             Some(Ok(undone)) => final_status(&undone),
-            Some(Err(error)) if error.failure == Some(TaskFailure::UnknownCommand) => {
-                let message =
-                    "the server is too old for spec.undo: set spec.version to 0.2.2 or newer";
-                in_phase(RestorePhase::Failed, message.to_owned())
-            }
             Some(Err(error)) if error.failure == Some(TaskFailure::PlanReverted) => in_phase(
                 RestorePhase::Failed,
                 "that undo was reverted, and cannot be resumed: give undo.to for a new plan"

@@ -67,7 +67,7 @@ fn delete_all(facts: &Facts<'_>) -> Option<CertificateStep> {
     let names = &facts.observed.names;
     let pki = &facts.observed.pki;
     let mut members = facts.observed.members.values();
-    if members.any(|member| tls_modes(names, member).any(TlsMode::has_certificates)) {
+    if members.any(|member| tls_modes(member).any(TlsMode::has_certificates)) {
         return None;
     }
 

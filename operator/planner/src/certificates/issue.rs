@@ -253,9 +253,7 @@ fn write_client_secret(facts: &Facts<'_>) -> Option<CertificateStep> {
         })
     });
 
-    // Older operators did not record since when the Secret has its CA bundle.
-    let lacks_timestamp = (is_external || next_ca.is_some()) && client_secret.since.is_none();
-    (needs_renewal || lacks_timestamp || client_secret.trusted != desired_bundle).then(|| {
+    (needs_renewal || client_secret.trusted != desired_bundle).then(|| {
         CertificateStep::WriteClientSecret {
             replaces: Some(client_secret.preconditions.clone()),
             signed_by_next_ca: trusted_next_ca.is_some(),

@@ -177,7 +177,7 @@ fn wait_for_clients(facts: &Facts<'_>) -> Option<WaitForClients> {
 }
 
 /// Whether a member keeps a server certificate of an old CA, because clients may not trust the new CA yet. That happens
-/// if the old CA's key was lost, or was deleted by an older operator that did not wait for clients.
+/// if the old CA's key was lost.
 pub(crate) fn is_kept_for_old_clients(facts: &Facts<'_>, certificate: &Certificate) -> bool {
     let now = facts.observed.now;
     let authority = facts.observed.pki.client.as_ref();

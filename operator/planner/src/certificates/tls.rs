@@ -13,7 +13,7 @@ use crate::{
     certificates::loaded::have_all_reloaded,
     facts::Facts,
     message::{ConditionReason, Reason},
-    names::{CLIENTS_MOVED, Names, TlsMode},
+    names::{CLIENTS_MOVED, TlsMode},
     observed::member::ObservedMember,
     step::{EtcdStep, Step, verdict::Verdict},
 };
@@ -76,12 +76,11 @@ pub(crate) fn current_stage(facts: &Facts<'_>) -> Option<TlsChange> {
 
 /// Whether all pods and pod templates have this TLS mode.
 fn all_have_mode(facts: &Facts<'_>, tls_mode: TlsMode) -> bool {
-    let names = &facts.observed.names;
     facts
         .observed
         .members
         .values()
-        .all(|member| tls_modes(names, member).all(|actual| actual == tls_mode))
+        .all(|member| tls_modes(member).all(|actual| actual == tls_mode))
 }
 
 /// The next step of enabling or disabling TLS. This rule runs only while no operation is in progress.
@@ -229,9 +228,9 @@ pub(crate) fn tls_change_progress(facts: &Facts<'_>) -> Option<ConditionReason> 
 }
 
 /// The TLS modes of a member's pod template and pod.
-pub(crate) fn tls_modes(names: &Names, member: &ObservedMember) -> impl Iterator<Item = TlsMode> {
+pub(crate) fn tls_modes(member: &ObservedMember) -> impl Iterator<Item = TlsMode> {
     let set_template = member.stateful_set.as_ref().map(|set| &set.template);
     let pod_template = member.pod.as_ref().map(|pod| &pod.template);
     let templates = set_template.into_iter().chain(pod_template);
-    templates.map(|template| template.effective_tls_mode(names))
+    templates.map(|template| template.tls_mode)
 }

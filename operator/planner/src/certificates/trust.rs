@@ -47,8 +47,7 @@ pub(crate) fn create_ca(facts: &Facts<'_>) -> Option<CertificateStep> {
         .members
         .values()
         .filter_map(|member| member.stateful_set.as_ref());
-    let mut tls_modes =
-        stateful_sets.map(|set| set.template.effective_tls_mode(&facts.observed.names));
+    let mut tls_modes = stateful_sets.map(|set| set.template.tls_mode);
     let has_tls_members = tls_modes.any(TlsMode::has_certificates);
     Some(CertificateStep::CreateCa {
         side,

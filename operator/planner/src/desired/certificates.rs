@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The name of a pod's certificate volume.
-pub(crate) const CERTIFICATES_VOLUME: &str = "certificates";
+const CERTIFICATES_VOLUME: &str = "certificates";
 /// Its mount path. No subPath is used: the kubelet never refreshes a file that is mounted alone.
 const CERTIFICATES_FOLDER: &str = "/certificates";
 

@@ -11,9 +11,7 @@ use serde_json::{Value, json};
 
 use crate::{
     common::Common,
-    desired::{
-        DATA_MOUNT_PATH, Desired, GATES_WITH_CHECKPOINTS, MAX_LEARNERS, QUOTA_FLAG, to_json,
-    },
+    desired::{DATA_MOUNT_PATH, Desired, MAX_LEARNERS, QUOTA_FLAG, to_json},
     names::{CLIENT_PORT, METRICS_PORT, PEER_PORT, SERVING_LABEL},
 };
 
@@ -33,6 +31,8 @@ const CORRUPTION_CHECK_FLAGS: [(&str, &str); 2] = [
     ("feature-gates", "CompactHashCheck=true"),
     ("corrupt-check-time", "4h"),
 ];
+/// Without checkpoints, each election gives all leases their whole TTL again, so long ones may never expire.
+const GATES_WITH_CHECKPOINTS: &str = "CompactHashCheck=true,LeaseCheckpoint=true";
 
 /// Failures of the startup probe, two seconds apart, after which the kubelet restarts a member.
 const STARTUP_FAILURES: u32 = 300;
@@ -349,8 +349,7 @@ impl Desired<'_> {
             .iter()
             .map(|arg| (arg.name.as_str(), arg.value.as_str()));
         let is_overridden = |flag: &str| etcd.extra_args.iter().any(|arg| arg.name == flag);
-        let has_checkpoints =
-            self.lease_checkpoints && !is_overridden("experimental-enable-lease-checkpoint");
+        let has_checkpoints = !is_overridden("experimental-enable-lease-checkpoint");
         let corruption_check_flags = CORRUPTION_CHECK_FLAGS
             .into_iter()
             .map(|(flag, value)| match flag {

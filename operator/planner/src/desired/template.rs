@@ -2,9 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::names::{
-    Names, RESTART, SPEC_HASH, TEMPLATE_HASH, TLS_MODE_ANNOTATION, TlsMode, VERSION,
-};
+use crate::names::{RESTART, SPEC_HASH, TEMPLATE_HASH, TLS_MODE_ANNOTATION, TlsMode, VERSION};
 
 /// Identifies the template of a pod. It is stored in annotations of the pod and of its StatefulSet's template.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,8 +15,8 @@ pub struct TemplateId {
     pub version: String,
     /// The value of the restart annotation.
     pub restart: Option<String>,
-    /// The TLS mode of the pod's ports; `None` for a pod from an older operator.
-    pub tls_mode: Option<TlsMode>,
+    /// The TLS mode of the pod's ports.
+    pub tls_mode: TlsMode,
 }
 
 impl TemplateId {
@@ -30,23 +28,8 @@ impl TemplateId {
             full_hash: annotation(TEMPLATE_HASH).unwrap_or_default(),
             version: annotation(VERSION).unwrap_or_default(),
             restart: annotation(RESTART),
-            tls_mode: annotations.and_then(TlsMode::read),
+            tls_mode: annotations.and_then(TlsMode::read).unwrap_or_default(),
         }
-    }
-
-    /// The TLS mode of its ports. A pod from an older operator does not record one, and has that of the cluster.
-    pub fn effective_tls_mode(&self, names: &Names) -> TlsMode {
-        let cluster_mode = if names.uses_tls {
-            TlsMode::Tls
-        } else {
-            TlsMode::Plain
-        };
-        self.tls_mode.unwrap_or(cluster_mode)
-    }
-
-    /// Whether the template comes from the first operator version, which did not annotate pods.
-    pub(crate) fn is_from_first_operator(&self) -> bool {
-        self.full_hash.is_empty()
     }
 
     pub(super) fn annotations(self) -> impl Iterator<Item = (String, String)> {
@@ -55,10 +38,7 @@ impl TemplateId {
             (TEMPLATE_HASH, Some(self.full_hash)),
             (VERSION, Some(self.version)),
             (RESTART, self.restart),
-            (
-                TLS_MODE_ANNOTATION,
-                self.tls_mode.map(|tls_mode| tls_mode.name().to_owned()),
-            ),
+            (TLS_MODE_ANNOTATION, Some(self.tls_mode.name().to_owned())),
         ];
         annotated
             .into_iter()

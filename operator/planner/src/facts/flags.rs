@@ -28,9 +28,7 @@ pub(crate) fn invalid_flags(facts: &Facts<'_>) -> Option<ConditionReason> {
     let mut fields = ACCESS_FLAGS.iter();
     if let Some((_, field)) = fields.find(|(flag, _)| refused.message.contains(flag)) {
         let message = format!(
-            "member {member} refuses {field}: {}. If it does not know the flag, its image is an older Cairn or \
-             another server: set a newer spec.version or spec.image. Otherwise correct {field}. The other members \
-             keep running",
+            "member {member} refuses {field}: {}. Correct {field}: it then starts again. The other members keep running",
             refused.message
         );
         return Some(ConditionReason::new(Reason::FieldRefused, message));

@@ -1,6 +1,6 @@
 //! What follows from the observation about single members, and about the readiness of all.
 
-use contract::Action;
+use contract::{Action, health};
 use crds::EtcdClusterStatus;
 
 use crate::{
@@ -185,13 +185,10 @@ pub(crate) fn is_hibernated(facts: &Facts<'_>) -> bool {
 }
 
 /// Why a member drains its clients. On a hung disk it does not answer after its restart, so the last reason counts then.
-pub(crate) fn drain_reason<'a>(facts: &'a Facts<'_>, number: i64) -> Option<&'a str> {
+pub(crate) fn drain_reason(facts: &Facts<'_>, number: i64) -> Option<health::Reason> {
     match facts.status_of(number) {
-        Some(response) => response
-            .errors
-            .iter()
-            .find_map(|error| contract::health::repairable_reason(error)),
-        None => facts.last_status(number)?.drain_reason.as_deref(),
+        Some(response) => response.health?.repairable_reason(),
+        None => health::Reason::from_name(facts.last_status(number)?.drain_reason.as_ref()?),
     }
 }
 

@@ -68,7 +68,7 @@ pub(crate) fn needs_update(facts: &Facts<'_>, template: &TemplateId) -> bool {
     template.spec_hash != desired.spec_hash
         || is_restart_due
         || applies_operator_changes_now
-        || template.effective_tls_mode(names) != names.tls_mode()
+        || template.tls_mode != names.tls_mode()
 }
 
 /// Members whose pod or pod template needs an update.

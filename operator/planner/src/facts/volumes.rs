@@ -9,7 +9,7 @@
 //! An annotation of the data PVC records whether the member has a second PVC for its write-ahead log. That never
 //! changes: to add or remove it, the member is replaced. A member that loses either PVC has lost its data.
 
-use contract::{backup::BaseInfo, room::Transfer};
+use contract::backup::BaseInfo;
 use crds::{cluster::RetainPolicy, quantity};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
@@ -174,20 +174,7 @@ pub(crate) fn min_volume_bytes(facts: &Facts<'_>) -> u64 {
     let sizes = facts
         .voter_numbers()
         .filter_map(|voter| Some(facts.status_of(voter)?.db_size));
-    contract::room::min_disk_bytes(sizes.max().unwrap_or_default(), snapshot_transfer(facts))
-}
-
-/// The form in which members of this cluster receive a snapshot. Engine files are used only if all voters support them,
-/// which they show by reporting `snapshot_room`.
-fn snapshot_transfer(facts: &Facts<'_>) -> Transfer {
-    let mut responses = facts
-        .voter_numbers()
-        .filter_map(|voter| facts.status_of(voter));
-    if responses.all(|response| response.snapshot_room.is_some()) {
-        Transfer::EngineFiles
-    } else {
-        Transfer::Database
-    }
+    contract::room::min_disk_bytes(sizes.max().unwrap_or_default())
 }
 
 /// Why a member needs new PVCs to match the spec, if it does.

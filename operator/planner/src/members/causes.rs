@@ -122,7 +122,7 @@ pub(crate) fn replacement_cause(facts: &Facts<'_>, number: i64) -> Option<Cause>
         return cause(Urgency::Unreachable, Reason::MemberAway, message);
     }
     if let Some(reason) = drain_reason(facts, number) {
-        let message = format!("member {member} is unhealthy ({reason})");
+        let message = format!("member {member} is unhealthy ({})", reason.name());
         return cause(Urgency::Unreachable, Reason::MemberUnhealthy, message);
     }
     cause(

@@ -59,7 +59,7 @@ pub(crate) fn restart_unhealthy_member(facts: &Facts<'_>) -> Option<Verdict> {
     }
 
     facts.voter_numbers().find_map(|number| {
-        let reason = drain_reason(facts, number)?;
+        let reason = drain_reason(facts, number)?.name();
         let member = observed.members.get(&number)?;
         let pod = member.pod.as_ref().filter(|pod| !pod.deleting)?;
         let down_since = facts.last_status(number)?.down_since.as_ref()?.0;

@@ -6,16 +6,13 @@ use crds::status::{TlsChange, TlsStatus};
 use jiff::Timestamp;
 use k8s_openapi::{
     ByteString,
-    api::core::v1::{ConfigMap, PodSpec, Secret},
+    api::core::v1::{ConfigMap, Secret},
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
 use kube::ResourceExt;
 
 use crate::{
-    desired::{
-        TemplateId,
-        certificates::{CERTIFICATES_VOLUME, digest},
-    },
+    desired::certificates::digest,
     metadata::{ObjectVersion, annotation},
     names::{
         CERTIFICATES_ANNOTATION, CERTIFICATES_LOADED, CHANGED_AT_ANNOTATION, CLIENTS_TRUST,
@@ -75,22 +72,6 @@ impl Observed {
 fn accepts_both(stored: &TlsStatus) -> bool {
     let change = stored.change;
     matches!(change, Some(TlsChange::Preparing | TlsChange::ChangingOver))
-}
-
-/// The TLS mode of a pod. Older operators did not record it, and had no mode `Both`: their pods use TLS if they mount
-/// certificates.
-pub fn pod_tls_mode(metadata: Option<&ObjectMeta>, pod: Option<&PodSpec>) -> TlsMode {
-    let template = TemplateId::read(metadata.and_then(|metadata| metadata.annotations.as_ref()));
-    let mut volumes = pod
-        .and_then(|pod| pod.volumes.as_deref())
-        .unwrap_or_default()
-        .iter();
-    let mounts_certificates = volumes.any(|volume| volume.name == CERTIFICATES_VOLUME);
-    template.tls_mode.unwrap_or(if mounts_certificates {
-        TlsMode::Tls
-    } else {
-        TlsMode::Plain
-    })
 }
 
 impl Pki {

@@ -20,7 +20,7 @@ use crate::{
     metadata::{ObjectVersion, annotation, is_labelled, is_serving},
     names::{
         CLASS_ANNOTATION, CLUSTER_ID, DEFRAGMENTED, EXPANDED_AT, NAMESPACE_ANNOTATION, Names,
-        RETIRED, RETIRED_BY, SIZE_ANNOTATION, SPEC_HASH, TlsMode, VOLUME_UID, WAL_VOLUME,
+        RETIRED, RETIRED_BY, SIZE_ANNOTATION, TlsMode, VOLUME_UID, WAL_VOLUME,
     },
     observed::pod::{ObservedPod, SERVER},
 };
@@ -204,15 +204,9 @@ pub fn parse_stateful_set(set: &StatefulSet) -> ObservedStatefulSet {
     let status = set.status.as_ref();
     let is_status_current =
         status.and_then(|status| status.observed_generation) >= set.metadata.generation;
-    let mut template =
-        TemplateId::read(pod_metadata.and_then(|metadata| metadata.annotations.as_ref()));
-    if template.is_from_first_operator() {
-        // The first operator version stored the hash on the StatefulSet, not in its pod template.
-        template.spec_hash = annotation(&set.metadata, SPEC_HASH).unwrap_or_default();
-    }
     ObservedStatefulSet {
         preconditions: ObjectVersion::of(&set.metadata),
-        template,
+        template: TemplateId::read(pod_metadata.and_then(|metadata| metadata.annotations.as_ref())),
         quota: parse_quota(set),
         is_orphaned: set.owner_references().is_empty(),
         serving: is_serving(pod_metadata),

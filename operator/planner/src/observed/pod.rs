@@ -25,7 +25,10 @@ const SIGNALS: [(i32, &str); 5] = [
     (143, "SIGTERM"),
 ];
 /// Kubernetes' reason for a container that was killed for exceeding its memory limit.
-pub const OUT_OF_MEMORY: &str = "OOMKilled";
+const OOM_KILLED: &str = "OOMKilled";
+/// Describes [`ObservedPod::out_of_memory`].
+pub const OUT_OF_MEMORY_ADVICE: &str =
+    "out of memory (OOMKilled); raise the memory limit in spec.pod.resources";
 /// Exit code of a server that cannot parse its flags, as in etcd.
 const USAGE_EXIT_CODE: u8 = 2;
 /// What a server logs before it exits because of an invalid flag value, as in etcd. The log must be checked, because
@@ -71,7 +74,7 @@ pub struct ObservedPod {
     pub was_ready_before_node_loss: bool,
     /// Identifies its template.
     pub template: TemplateId,
-    /// When its template was written; `None` if an older operator wrote it.
+    /// When its template was written; `None` if that template has held-back settings.
     pub template_updated_at: Option<Timestamp>,
     /// Whether it is being deleted.
     pub deleting: bool,
@@ -87,18 +90,10 @@ pub struct ObservedPod {
     pub problem: Option<String>,
     /// How its server last terminated, while the restarted server is not ready yet.
     pub last_termination: Option<String>,
+    /// Whether its server was killed for exceeding its memory limit, and has not been ready since.
+    pub out_of_memory: bool,
     /// Since when it has not been ready to start containers: its volumes or its network are not set up.
     pub sandbox_not_ready_since: Option<Timestamp>,
-}
-
-impl ObservedPod {
-    /// Takes the spec hash from the StatefulSet if the first operator version created both. That version stored the
-    /// hash only on the StatefulSet, and never changed the template.
-    pub fn inherit_spec_hash(&mut self, set_template: &TemplateId) {
-        if self.template.is_from_first_operator() && set_template.is_from_first_operator() {
-            self.template.spec_hash.clone_from(&set_template.spec_hash);
-        }
-    }
 }
 
 /// Parses a pod.
@@ -164,6 +159,8 @@ pub fn parse_pod(pod: &Pod) -> ObservedPod {
         }),
         problem: describe_problem(pod),
         last_termination,
+        out_of_memory: (has_restarted || !running)
+            && termination.as_ref().is_some_and(is_out_of_memory),
         sandbox_not_ready_since: sandbox_failed_at.map(|time| time.0),
     }
 }
@@ -175,7 +172,7 @@ pub fn parse_task_result(pod: &Pod) -> Option<Result<String, TaskError>> {
     let termination = container.and_then(|container| container.state.as_ref()?.terminated.as_ref());
     let exit_code = termination.map(|termination| termination.exit_code);
     let output = termination.and_then(|termination| termination.message.as_deref());
-    let failure = exit_code.and_then(|code| TaskFailure::of(code, output.unwrap_or_default()));
+    let failure = exit_code.and_then(TaskFailure::of);
 
     let problem = match (exit_code, output) {
         (Some(0), result) => return Some(Ok(result.unwrap_or_default().to_owned())),
@@ -191,18 +188,8 @@ pub fn parse_task_result(pod: &Pod) -> Option<Result<String, TaskError>> {
     Some(Err(TaskError { failure, message }))
 }
 
-/// Rewords a problem for a backup or restore pod, whose resources and flags come from `spec.backup`.
+/// Rewords a problem for a backup or restore pod, whose resources come from `spec.backup`.
 pub(crate) fn describe_backup_problem(problem: &str) -> String {
-    // After an unknown flag the server prints its help. Kubernetes keeps only the end of the log, so the error itself
-    // may be cut off, and the last flags of the help are matched instead.
-    let ends_with_help = ["--user string", "--write-out string"]
-        .iter()
-        .any(|line| problem.contains(line));
-    if ends_with_help || problem.contains("unknown flag") {
-        return "the server refuses a flag, most often because it is too old for formerEncryptionKeySecretRefs or \
-                allowUnencrypted. Set a newer spec.version or spec.image, or remove the field"
-            .to_owned();
-    }
     problem.replace("spec.pod.resources", "spec.backup.resources")
 }
 
@@ -323,13 +310,15 @@ fn describe_not_running(container: &ContainerStatus) -> Option<String> {
     Some(append_message(reason, message) + &termination)
 }
 
+fn is_out_of_memory(termination: &ContainerStateTerminated) -> bool {
+    termination.reason.as_deref() == Some(OOM_KILLED)
+}
+
 /// Describes a container's termination: the exit code, its meaning, and the last log lines.
 fn describe_termination(termination: &ContainerStateTerminated) -> String {
     let code = termination.exit_code;
-    if termination.reason.as_deref() == Some(OUT_OF_MEMORY) {
-        return format!(
-            "exit code {code}: out of memory ({OUT_OF_MEMORY}); raise the memory limit in spec.pod.resources"
-        );
+    if is_out_of_memory(termination) {
+        return format!("exit code {code}: {OUT_OF_MEMORY_ADVICE}");
     }
     let mut signals = SIGNALS.iter();
     let signal = signals
@@ -368,10 +357,7 @@ fn format_log_line(line: &str) -> String {
 mod tests {
     use serde_json::json;
 
-    use super::{
-        super::member::{ObservedStatefulSet, parse_stateful_set},
-        *,
-    };
+    use super::*;
 
     /// A pod in CrashLoopBackOff whose server last exited with this code and termination message.
     fn crashed_pod(exit_code: u8, output: &str) -> ObservedPod {
@@ -384,35 +370,6 @@ mod tests {
             }] },
         });
         parse_pod(&serde_json::from_value(pod).unwrap())
-    }
-
-    #[test]
-    fn old_pods_inherit_stateful_set_hash() {
-        let set_with_pod_annotations = |pod_annotations| {
-            let set = json!({
-                "metadata": { "annotations": { names::SPEC_HASH: "old" } },
-                "spec": {
-                    "selector": {}, "serviceName": "db",
-                    "template": { "metadata": { "annotations": pod_annotations } },
-                },
-            });
-            parse_stateful_set(&serde_json::from_value(set).unwrap())
-        };
-        let inherited_hash = |set: &ObservedStatefulSet| {
-            let mut pod = crashed_pod(0, "");
-            pod.inherit_spec_hash(&set.template);
-            pod.template.spec_hash
-        };
-        // The first operator version annotated only the StatefulSet itself.
-        let original_set = set_with_pod_annotations(json!({}));
-        assert_eq!(original_set.template.spec_hash, "old");
-        assert_eq!(inherited_hash(&original_set), "old");
-        // The template has changed since the pod was created, so the pod inherits nothing.
-        let changed_set = set_with_pod_annotations(
-            json!({ names::SPEC_HASH: "new", names::TEMPLATE_HASH: "all" }),
-        );
-        assert_eq!(changed_set.template.spec_hash, "new");
-        assert_eq!(inherited_hash(&changed_set), "");
     }
 
     #[test]
@@ -452,7 +409,7 @@ mod tests {
         // (termination of the server's container, expected problem)
         for (termination, expected) in [
             (
-                json!({ "exitCode": 137, "reason": OUT_OF_MEMORY }),
+                json!({ "exitCode": 137, "reason": OOM_KILLED }),
                 "ended with exit code 137: out of memory (OOMKilled); raise the memory limit in spec.pod.resources",
             ),
             (
@@ -470,6 +427,7 @@ mod tests {
         ] {
             let pod = pod_with_sidecar(&json!({ "terminated": termination }));
             assert_eq!(pod.problem.as_deref(), Some(expected));
+            assert_eq!(pod.out_of_memory, termination["reason"] == OOM_KILLED);
             assert!(!pod.running && pod.last_termination.is_none());
         }
 
@@ -489,7 +447,7 @@ mod tests {
     #[test]
     fn last_termination_is_reported_until_ready() {
         let last_termination = |ready: &str, since: &str| {
-            let termination = json!({ "exitCode": 137, "reason": OUT_OF_MEMORY });
+            let termination = json!({ "exitCode": 137, "reason": OOM_KILLED });
             let pod = json!({
                 "metadata": { "name": "db-0-0" },
                 "status": {
@@ -501,7 +459,9 @@ mod tests {
                     }],
                 },
             });
-            parse_pod(&serde_json::from_value(pod).unwrap()).last_termination
+            let pod = parse_pod(&serde_json::from_value(pod).unwrap());
+            assert_eq!(pod.out_of_memory, pod.last_termination.is_some());
+            pod.last_termination
         };
         // The server restarted at 12:00:05. The arguments are the status of `Ready` and the time of its transition.
         let message = last_termination("False", "2026-01-01T12:00:00Z").unwrap();

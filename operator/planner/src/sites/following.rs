@@ -1,6 +1,5 @@
 //! Reports whether the members of a standby follow their primary.
 
-use contract::REJOIN_ADVICE;
 use succession::text::find_problem;
 
 use crate::{
@@ -19,10 +18,7 @@ pub(crate) fn report_following(facts: &Facts<'_>) -> Verdict {
         );
         return Verdict::stalled(Reason::CopyDiffers, message);
     }
-    if let Some((number, site)) = observed.sites.iter().find(|(_, site)| {
-        site.needs_rejoin
-            .unwrap_or_else(|| site.problem.contains(REJOIN_ADVICE))
-    }) {
+    if let Some((number, site)) = observed.sites.iter().find(|(_, site)| site.needs_rejoin()) {
         let message = format!(
             "{}: {}. In place of that rejoin, replace the members with 'kubectl cairn replace'",
             observed.names.member(*number),

@@ -19,10 +19,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use proto::cairnpb::{
     FirstMember, Fork, Promote, Rejoin, SiteStatus, Unfence, promote::Way, site_change::Change,
 };
-use succession::{
-    Fence, Token,
-    fork::{follows_promoted_cluster, needs_kept_data},
-};
+use succession::{Fence, Token, fork::follows_promoted_cluster};
 
 use crate::{
     facts::Facts,
@@ -75,14 +72,17 @@ pub(crate) fn record_role(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
         .map(|site| site.token.clone())
         .or(replication.token.take());
     replication.token = token.filter(|_| role == SiteRole::Fenced);
-    let is_demoting = observed
+    let demotion = observed
         .spec
         .replication
         .as_ref()
-        .is_some_and(|spec| spec.role == DesiredRole::Standby);
-    if !(role == SiteRole::Fenced || (role == SiteRole::Primary && is_demoting)) {
+        .filter(|spec| role == SiteRole::Primary && spec.role == DesiredRole::Standby);
+    if role != SiteRole::Fenced && demotion.is_none() {
         replication.demoted_for = None;
     }
+    replication.awaits_confirmation = demotion
+        .and_then(|spec| find_outdated_demotion(facts, spec.successor.as_ref()?))
+        .is_some();
 
     let forks = observed
         .sites
@@ -120,12 +120,6 @@ pub(crate) fn record_role(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
                 observed_at: Time(observed.now),
             });
         }
-    } else if let Some(site) = observed
-        .sites
-        .values()
-        .find(|site| !site.kept_for.is_empty())
-    {
-        replication.followed_cluster_id = Some(site.kept_for.clone());
     }
 }
 
@@ -193,13 +187,12 @@ pub(crate) fn adopt_promoted_cluster(facts: &Facts<'_>) -> Option<Verdict> {
 /// Decides about the role of a site that is not the primary, or is to be demoted.
 pub(crate) fn keep_role(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
     let spec = facts.observed.spec.replication.as_deref();
-    let resumption = spec.and_then(|spec| resume_kept_data(facts, spec));
     let verdict = match (facts.observed.site_role(), spec) {
         (SiteRole::Primary, _) => return demote(facts, spec?, status),
         (SiteRole::Fenced, _) => await_successor(facts, spec, status),
-        (SiteRole::Superseded, _) => resumption.unwrap_or_else(|| rejoin_or_return(facts, spec)),
+        (SiteRole::Superseded, _) => rejoin_or_return(facts, spec),
         (SiteRole::Standby, Some(spec)) if spec.role == DesiredRole::Primary => {
-            resumption.unwrap_or_else(|| promote(facts, spec))
+            promote(facts, spec)
         }
         (SiteRole::Standby, Some(_)) => report_following(facts),
         (SiteRole::Standby, None) => {
@@ -416,37 +409,6 @@ fn rejoin_or_return(facts: &Facts<'_>, spec: Option<&Replication>) -> Verdict {
         step: next_step(None).unwrap_or(Step::Rest),
         ..Verdict::stalled(Reason::Superseded, message)
     }
-}
-
-/// Members up to 0.2.10 set their data aside before they have a copy. If the primary is lost then, they go back to it.
-fn resume_kept_data(facts: &Facts<'_>, spec: &Replication) -> Option<Verdict> {
-    let promotion = spec
-        .promotion
-        .as_ref()
-        .filter(|_| spec.role == DesiredRole::Primary)?;
-    let abandoned = promotion.abandon_cluster.as_ref()?;
-    let sites = &facts.observed.sites;
-    let (number, _) = sites
-        .iter()
-        .find(|(_, own)| needs_kept_data(own, sites.values(), abandoned))?;
-    let mut members = facts.observed.members.keys();
-    if let Some(absent) =
-        members.find(|number| facts.has_objects(**number) && !sites.contains_key(number))
-    {
-        let message = format!(
-            "{} may have a copy, and does not answer. If its volume is lost, replace it",
-            facts.observed.names.member(*absent)
-        );
-        return Some(Verdict::working(Step::Wait, Reason::Promoting, message));
-    }
-    Some(Verdict {
-        stalled: refusal(facts, SiteStep::PROMOTE, Reason::PromotionRefused),
-        ..Verdict::working(
-            ask(facts, *number, Change::Resume(abandoned.clone())).unwrap_or(Step::Wait),
-            Reason::Promoting,
-            "no member has a copy, so they go back to the older data that they have set aside",
-        )
-    })
 }
 
 /// Asks the member with the newest copy to lead the promotion.

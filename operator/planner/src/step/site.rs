@@ -23,7 +23,7 @@ impl SiteStep {
             Change::Fence(_) | Change::TakeOver(_) => Self::DEMOTE,
             Change::Unfence(_) => Self::CANCEL,
             Change::Supersede(_) => "FenceMember",
-            Change::Promote(_) | Change::Resume(_) => Self::PROMOTE,
+            Change::Promote(_) => Self::PROMOTE,
             Change::Rejoin(_) => Self::REJOIN,
         }
     }

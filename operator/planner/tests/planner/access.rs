@@ -868,7 +868,7 @@ fn invalid_limits_leave_the_previous_ones() {
 }
 
 #[test]
-fn unsupported_flag_is_reported_with_its_field() {
+fn refused_flag_is_reported_with_its_field() {
     let mut observed = healthy_cluster(3);
     let pod = observed.members.get_mut(&2).unwrap().pod.as_mut().unwrap();
     pod.ready = false;

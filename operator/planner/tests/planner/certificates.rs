@@ -264,10 +264,23 @@ fn mark_certificates_loaded<'a>(pki: &mut Pki, members: impl Iterator<Item = &'a
     }
 }
 
+/// Gives the cluster TLS, with all its pods, pod templates and PVCs.
+fn use_tls(observed: &mut Observed) {
+    observed.names.uses_tls = true;
+    let tls_mode = observed.names.tls_mode();
+    observed.template.tls_mode = tls_mode;
+    for member in observed.members.values_mut() {
+        let set = member.stateful_set.iter_mut().map(|set| &mut set.template);
+        let pod = member.pod.iter_mut().map(|pod| &mut pod.template);
+        set.chain(pod)
+            .for_each(|template| template.tls_mode = tls_mode);
+    }
+    set_tls_mode_on_pvcs(observed);
+}
+
 pub fn arbitrary_tls_state(state_bytes: Vec<u8>, pki_bytes: Vec<u8>) -> Observed {
     let mut observed = arbitrary_state(state_bytes);
-    observed.names.uses_tls = true;
-    set_tls_mode_on_pvcs(&mut observed);
+    use_tls(&mut observed);
     observed.pki = random_pki(&mut RandomBytes::new(pki_bytes), &observed);
     observed
 }
@@ -416,8 +429,7 @@ fn check_ca_switch(observed: &Observed, facts: &Facts<'_>, side: Side) {
 #[test]
 fn future_dated_certificates_are_reissued() {
     let mut observed = healthy_cluster(3);
-    observed.names.uses_tls = true;
-    set_tls_mode_on_pvcs(&mut observed);
+    use_tls(&mut observed);
     observed.pki = settled_pki(&observed);
     let keeps_certificates = |observed: &Observed| {
         let (_, step) = plan_until_stable(observed.clone());
@@ -438,8 +450,7 @@ fn future_dated_certificates_are_reissued() {
 fn certificates_of_old_ca_stay_during_grace() {
     let reissues_after_days = |days: i64, edit: fn(&mut Pki)| {
         let mut observed = healthy_cluster(3);
-        observed.names.uses_tls = true;
-        set_tls_mode_on_pvcs(&mut observed);
+        use_tls(&mut observed);
         observed.pki = settled_pki(&observed);
 
         // The client CA was replaced `days` ago: the CA of the members' certificates became the old one, and the next

@@ -17,7 +17,7 @@ use planner::{
     facts::quorum,
     message::Reason,
     metadata::ObjectVersion,
-    names::Names,
+    names::{Names, TlsMode},
     observed::{
         Budget, DeferredStep, Failure, Foreign, Observed, ObservedNode, Policy,
         member::{ObservedMember, ObservedRecord, ObservedStatefulSet, Volume},
@@ -140,9 +140,9 @@ pub fn template_of(hash: &str) -> TemplateId {
         // An older operator changes only the full hash, not that of the spec.
         spec_hash: hash.replace(OLDER_OPERATOR, CURRENT_SPEC),
         full_hash: hash.into(),
-        version: "0.1.0".into(),
+        version: "0.3.0".into(),
         restart: None,
-        tls_mode: None,
+        tls_mode: TlsMode::Plain,
     }
 }
 
@@ -334,6 +334,7 @@ fn inconsistent_member(random: &mut RandomBytes, number: i64) -> ObservedMember 
             .filter(|_| random.one_in(8)),
             problem: random.maybe(|_| "not scheduled".to_owned()),
             last_termination: None,
+            out_of_memory: false,
             sandbox_not_ready_since: None,
         }),
         response: random.maybe(random_response),
@@ -419,6 +420,7 @@ fn random_member_status(random: &mut RandomBytes, number: i64, now: Timestamp) -
         node: random.maybe(|random| format!("node-{}", random.below(2))),
         zone: None,
         drain_reason: None,
+        out_of_memory: false,
         down_since: random
             .maybe(|random| Time(now - SignedDuration::from_mins(random.below(20).into()))),
         message: None,
@@ -486,7 +488,7 @@ fn unbiased_state(random: &mut RandomBytes) -> Observed {
         },
         settings: Settings {
             server_image: "cairn".into(),
-            version: "0.1.0".into(),
+            version: "0.3.0".into(),
             releases: RELEASES,
             cluster_domain: "cluster.local".into(),
             namespace: "cairn-system".into(),
@@ -616,7 +618,7 @@ fn random_spec(random: &mut RandomBytes) -> EtcdClusterSpec {
             ..NetworkAccess::default()
         },
         hibernated: random.rarely(),
-        version: random.maybe(|random| random.pick(&["0.1.0", "0.2.0"]).to_owned()),
+        version: random.maybe(|random| random.pick(&["0.3.0", "0.2.0"]).to_owned()),
         storage: serde_json::from_value(serde_json::json!({ "size": "8Gi" })).unwrap(),
         ..EtcdClusterSpec::default()
     }
@@ -626,7 +628,7 @@ fn random_status(random: &mut RandomBytes, operation: Option<Operation>) -> Etcd
     let now = minutes_ago(0);
     EtcdClusterStatus {
         cluster_id: random.maybe(|random| format!("{:x}", random_cluster_id(random))),
-        version: random.maybe(|_| "0.1.0".to_owned()),
+        version: random.maybe(|_| "0.3.0".to_owned()),
         next_member: i64::from(random.below(4)),
         replicas: i32::from(random.below(4)),
         abandoned: random.maybe(|random| Abandoned {
@@ -804,7 +806,7 @@ fn make_learners_promotable(random: &mut RandomBytes, observed: &mut Observed, j
     }
 
     observed.status.cluster_id = Some(OWN_CLUSTER_ID_HEX.into());
-    observed.status.version = Some("0.1.0".into());
+    observed.status.version = Some("0.3.0".into());
     observed.spec.version = None;
     make_services_up_to_date(observed);
     observed.network_policy = Some(Policy {
@@ -862,7 +864,7 @@ pub fn make_members_healthy(random: &mut RandomBytes, observed: &mut Observed) {
     observed.alarms.clear();
     observed.members_to_replace.clear();
     observed.status.cluster_id = Some(OWN_CLUSTER_ID_HEX.into());
-    observed.status.version = Some("0.1.0".into());
+    observed.status.version = Some("0.3.0".into());
     observed.spec.version = None;
     observed.spec.update.paused = random.rarely();
     observed.spec.update.canary.soak_seconds = random.pick(&[0, 0, 0, 120]);

@@ -52,10 +52,7 @@ fn plan_until_stable(mut observed: Observed) -> (Observed, Step) {
         let has_secrets = false;
         let is_new = false;
         observed.infer_tls_mode(&[], has_secrets, is_new);
-        observed.template.tls_mode = observed
-            .template
-            .tls_mode
-            .map(|_| observed.names.tls_mode());
+        observed.template.tls_mode = observed.names.tls_mode();
         set_tls_mode_on_pvcs(&mut observed);
     }
     panic!("the status does not come to rest: {:#?}", observed.status);

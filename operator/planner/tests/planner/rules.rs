@@ -3,7 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use contract::{Action, Termination};
+use contract::{
+    Action, Termination,
+    health::{
+        self,
+        Reason::{FarBehind, HungDisk, SlowDisk},
+    },
+};
 use crds::{
     cluster::{AntiAffinity, RepairMode, RetainPolicy},
     requests::RestorePhase,
@@ -101,11 +107,11 @@ fn no_change(_: &mut Observed) {}
 /// A release that implements an older etcd, and the running one.
 const RELEASES: &[Release] = &[
     Release {
-        cairn: (0, 0),
+        cairn: (0, 2),
         etcd: (3, 6),
     },
     Release {
-        cairn: (0, 1),
+        cairn: (0, 3),
         etcd: (3, 7),
     },
 ];
@@ -177,12 +183,14 @@ fn crash_member(observed: &mut Observed, number: i64, reason: &str) {
 }
 
 /// Makes a member drain its clients since ten minutes ago, in a pod that is a day old.
-fn drain_member(observed: &mut Observed, number: i64, reason: &str) {
+fn drain_member(observed: &mut Observed, number: i64, reason: health::Reason) {
     let mut response = response_mut(observed, number).clone();
-    let is_draining = true;
-    response
-        .errors
-        .push(contract::health::status_error(reason, "why", is_draining));
+    let problem = health::Problem {
+        reason,
+        is_draining: true,
+    };
+    response.errors.push(problem.to_string());
+    response.health = Some(problem);
     fail_member(observed, number);
     member_mut(observed, number).response = Some(Ok(response));
     pod_mut(observed, number).created = Some(minutes_ago(24 * 60));
@@ -340,7 +348,8 @@ fn set_archive_check(
             result
                 .map(str::to_owned)
                 .map_err(|error| planner::observed::backups::TaskError {
-                    failure: contract::backup::TaskFailure::of(1, error),
+                    failure: (pod_result == NO_ARCHIVE)
+                        .then_some(contract::backup::TaskFailure::NoArchive),
                     message: error.to_owned(),
                 })
         }),
@@ -1050,18 +1059,26 @@ const TABLES: &[TruthTable] = &[
         rows: &[
             (no_change, NO_DECISION),
             (
-                |observed| drain_member(observed, FOLLOWER, "SlowDisk"),
+                |observed| drain_member(observed, FOLLOWER, SlowDisk),
                 step("DeletePod").reconciling("RestartingUnhealthy"),
             ),
             // It may be receiving a snapshot.
             (
-                |observed| drain_member(observed, FOLLOWER, "FarBehind"),
+                |observed| drain_member(observed, FOLLOWER, FarBehind),
+                NO_DECISION,
+            ),
+            // The words of its error decide nothing.
+            (
+                |observed| {
+                    drain_member(observed, FOLLOWER, SlowDisk);
+                    response_mut(observed, FOLLOWER).health = None;
+                },
                 NO_DECISION,
             ),
             // A restart has not helped.
             (
                 |observed| {
-                    drain_member(observed, FOLLOWER, "SlowDisk");
+                    drain_member(observed, FOLLOWER, SlowDisk);
                     pod_mut(observed, FOLLOWER).created = Some(minutes_ago(11));
                 },
                 NO_DECISION,
@@ -1069,14 +1086,14 @@ const TABLES: &[TruthTable] = &[
             // The quorum needs it.
             (
                 |observed| {
-                    drain_member(observed, FOLLOWER, "SlowDisk");
+                    drain_member(observed, FOLLOWER, SlowDisk);
                     fail_member(observed, OTHER_FOLLOWER);
                 },
                 NO_DECISION,
             ),
             (
                 |observed| {
-                    drain_member(observed, FOLLOWER, "SlowDisk");
+                    drain_member(observed, FOLLOWER, SlowDisk);
                     observed.spec.repair.mode = RepairMode::Manual;
                 },
                 NO_DECISION,
@@ -1197,7 +1214,7 @@ const TABLES: &[TruthTable] = &[
                 |observed| {
                     cordon_node_of(observed, LEADER);
                     cordon_node_of(observed, OTHER_FOLLOWER);
-                    drain_member(observed, FOLLOWER, "SlowDisk");
+                    drain_member(observed, FOLLOWER, SlowDisk);
                 },
                 NO_DECISION,
             ),
@@ -1357,13 +1374,21 @@ const TABLES: &[TruthTable] = &[
         rows: &[
             (no_change, NO_DECISION),
             (
-                |observed| drain_member(observed, FOLLOWER, "SlowDisk"),
+                |observed| drain_member(observed, FOLLOWER, SlowDisk),
                 step("Hold").reconciling("Replacing"),
+            ),
+            // The words of its error decide nothing.
+            (
+                |observed| {
+                    drain_member(observed, FOLLOWER, SlowDisk);
+                    response_mut(observed, FOLLOWER).health = None;
+                },
+                NO_DECISION,
             ),
             // On a hung disk, it does not answer after its restart.
             (
                 |observed| {
-                    drain_member(observed, FOLLOWER, "HungDisk");
+                    drain_member(observed, FOLLOWER, HungDisk);
                     observed.status.members = plan(observed).status.members;
                     fail_member(observed, FOLLOWER);
                     observed.spec.repair.unreachable_timeout = "1h".into();
@@ -1425,11 +1450,11 @@ const TABLES: &[TruthTable] = &[
         rule: "PrepareDowngrade",
         rows: &[
             (no_change, NO_DECISION),
-            // Cairn 0.0 implements etcd 3.6, so the cluster must be downgraded first.
+            // In these releases, Cairn 0.2 implements etcd 3.6, so the cluster must be downgraded first.
             (
                 |observed| {
                     observed.settings.releases = RELEASES;
-                    observed.spec.version = Some("0.0.1".into());
+                    observed.spec.version = Some("0.2.1".into());
                 },
                 step("Downgrade").reconciling("Updating"),
             ),

@@ -165,6 +165,9 @@ fn standby_is_ready_only_while_all_members_follow() {
     assert_eq!(condition(&observed, "Ready"), "False NotFollowing");
     observed.sites.get_mut(&1).unwrap().problem = "'cairn standby rejoin' replaces the copy".into();
     next_change(&mut observed);
+    assert_eq!(condition(&observed, "Stalled"), "False NotStalled");
+    observed.sites.get_mut(&1).unwrap().needs_rejoin = Some(true);
+    next_change(&mut observed);
     assert_eq!(condition(&observed, "Stalled"), "True NotFollowing");
     observed.sites.get_mut(&1).unwrap().differs = true;
     next_change(&mut observed);

@@ -48,7 +48,7 @@ fn arbitrary_tls_change(bytes: Vec<u8>, pki_bytes: Vec<u8>) -> Observed {
     });
 
     let desired_mode = observed.names.tls_mode();
-    observed.template.tls_mode = Some(desired_mode);
+    observed.template.tls_mode = desired_mode;
     // Mostly give all members the same mode: few random states would reach the later stages otherwise.
     let common_mode = random.pick(&[desired_mode, TlsMode::Both]);
     let tls_modes = TlsMode::ALL;
@@ -62,7 +62,7 @@ fn arbitrary_tls_change(bytes: Vec<u8>, pki_bytes: Vec<u8>) -> Observed {
                 common_mode
             };
             *template = observed.template.clone();
-            template.tls_mode = Some(tls_mode);
+            template.tls_mode = tls_mode;
         }
     }
 
@@ -104,7 +104,7 @@ fn check_tls_change(observed: &Observed) -> Option<String> {
                 .iter()
                 .map(|set| &set.template)
                 .chain(member.pod.iter().map(|pod| &pod.template));
-            templates.map(|template| template.effective_tls_mode(names))
+            templates.map(|template| template.tls_mode)
         })
     };
 

@@ -1,7 +1,7 @@
 //! Reads the settings of an etcd from its StatefulSet, and proposes the EtcdCluster that replaces it.
 
 use anyhow::{Context as _, Result, bail, ensure};
-use contract::room::{Transfer, min_disk_bytes};
+use contract::room::min_disk_bytes;
 use crds::{migration::SourceService, quantity};
 use k8s_openapi::api::{
     apps::v1::{StatefulSet, StatefulSetSpec},
@@ -418,7 +418,7 @@ fn storage(spec: &StatefulSetSpec, quota: Option<String>) -> Value {
         .and_then(|bytes| bytes.parse().ok())
         .unwrap_or(0)
         .max(DEFAULT_QUOTA);
-    let needed_gib = min_disk_bytes(quota, Transfer::EngineFiles).div_ceil(GIB);
+    let needed_gib = min_disk_bytes(quota).div_ceil(GIB);
     let mut storage = json!({ "size": format!("{needed_gib}Gi") });
     if let Some((claim, size)) = claims.max_by_key(|(_, size)| quantity::bytes(size)) {
         if quantity::bytes(size) > Some(needed_gib.saturating_mul(GIB)) {

@@ -20,11 +20,12 @@ use serde_json::json;
 
 use super::Objects;
 
-/// The default size of a volume before 0.2.6, in GiB.
+/// The size of stored volumes whose manifests may name none, in GiB.
 const FORMER_DEFAULT_GIB: u64 = 8;
 
 impl Objects {
-    /// A manifest without a size gets today's default when it replaces its object. No member is replaced for that.
+    /// A manifest without a size gets the default when it replaces its object. Volumes of a StorageClass without
+    /// expansion would be replaced for that, so the cluster keeps their size.
     /// While a PVC has that default, though, the user reverts a change.
     pub fn keep_former_default_size(&self, cluster: &mut EtcdCluster, names: &Names) {
         let size = &mut cluster.spec.storage.size.0;

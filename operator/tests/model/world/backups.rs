@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use contract::{
     Identity,
-    backup::{BaseInfo, Gap, Problem, Report, Restored, UNDO_HAD_CONFLICTS, Undone},
+    backup::{BaseInfo, Gap, Problem, Report, Restored, TaskFailure, UNDO_HAD_CONFLICTS, Undone},
 };
 use planner::{
     etcd::Member,
@@ -20,6 +20,7 @@ use crate::model::world::{
 
 /// A time that no archive covers.
 pub const TOO_EARLY: &str = "2001-01-01T00:00:00Z";
+const NO_ARCHIVE: &str = "Error: there is no archive in /archive/db: no such folder";
 /// The ID of the only history in the model's archive.
 const HISTORY: &str = "00000000000000aa";
 
@@ -148,6 +149,11 @@ impl World {
                     terminated(UNDO_HAD_CONFLICTS, result.to_string()),
                 ),
                 Some(Ok(result)) => ("Succeeded", "False", terminated(0, result.to_string())),
+                Some(Err(NO_ARCHIVE)) => (
+                    "Failed",
+                    "False",
+                    terminated(TaskFailure::NoArchive as u8, NO_ARCHIVE.to_owned()),
+                ),
                 Some(Err(error)) => ("Failed", "False", terminated(1, error.to_owned())),
             };
             // In the model, a pod's UID serves as its address.
@@ -196,7 +202,7 @@ impl World {
         if self.archive.is_unreadable {
             Err("Error: could not list the archive: the store denies access")
         } else if self.archive.bases.is_empty() {
-            Err("Error: there is no archive in /archive/db: no such folder")
+            Err(NO_ARCHIVE)
         } else {
             Ok(Value::Null)
         }

@@ -52,11 +52,6 @@ pub struct CaHistory {
 }
 
 impl CaHistory {
-    /// Allows members to present certificates that clients with an older `ca.crt` reject.
-    pub fn waive_grace_period(&mut self) {
-        self.is_bundle_grace_waived = true;
-    }
-
     /// Records the CAs that are in the client Secret now. Without that Secret (`None`), no client relies on any bundle.
     fn record_client_bundle(&mut self, trusted: Option<BTreeSet<String>>, now: Timestamp) {
         let Some(trusted) = trusted else {

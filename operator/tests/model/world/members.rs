@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use contract::{backup::Report, clients::Client};
+use contract::{backup::Report, clients::Client, health};
 use mtls::connect::ConnectionSettings;
 use operator::etcd::{CallOutcome, Etcd};
 use parking_lot::Mutex;
@@ -261,6 +261,10 @@ impl Etcd for ModelEtcd {
                 };
 
             let is_slow = world.is_among(&world.slow_members, cluster, member);
+            let health = is_slow.then_some(health::Problem {
+                reason: health::Reason::SlowDisk,
+                is_draining: true,
+            });
             let databases = &world.clusters[&cluster].databases;
             Ok(StatusReport {
                 cluster_id: cluster,
@@ -275,8 +279,8 @@ impl Etcd for ModelEtcd {
                 learner,
                 raft_index: committed,
                 raft_term: RAFT_TERM,
-                // Report no value, so that the operator is tested with servers that lack this field.
                 snapshot_room: None,
+                health,
                 last_entry: Some(Entry {
                     term: RAFT_TERM,
                     index: committed + uncommitted,
@@ -287,11 +291,7 @@ impl Etcd for ModelEtcd {
                     .alarms
                     .iter()
                     .map(|alarm| format!("memberID:{}  alarm:{:?}", alarm.member, alarm.kind))
-                    .chain(
-                        is_slow.then(|| {
-                            contract::health::status_error("SlowDisk", "it is slow", is_slow)
-                        }),
-                    )
+                    .chain(health.map(|problem| problem.to_string()))
                     .collect(),
             })
         })

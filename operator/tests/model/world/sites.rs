@@ -31,8 +31,6 @@ pub struct Sites {
     fences: BTreeMap<u64, bool>,
     /// The members that are a standby or superseded, by the UID of their PVC.
     roles: BTreeMap<String, SiteStatus>,
-    /// What a rejoin has set aside on each PVC: the role, and the IDs of cluster and member.
-    kept: BTreeMap<String, (SiteStatus, Option<(u64, u64)>)>,
 }
 
 /// A running server.
@@ -76,6 +74,11 @@ impl Sites {
         self.roles
             .get(pvc_uid)
             .is_some_and(|status| status.role() == SiteRole::Standby)
+    }
+
+    /// Whether a superseded member loads a copy of its successor.
+    pub fn is_rejoining(&self) -> bool {
+        self.roles.values().any(|status| status.is_loading)
     }
 
     fn reachable_remote(&self) -> Option<&SiteStatus> {
@@ -187,11 +190,6 @@ impl World {
         let own = &server.status;
         let has_remote = self.sites.reachable_remote().is_some();
         match (change, own.role()) {
-            (Change::Resume(id), SiteRole::Standby) if id == own.kept_for && !has_remote => {
-                let (status, data) = self.sites.kept.remove(&server.pvc_uid).unwrap();
-                self.disks.get_mut(&server.pvc_uid).unwrap().data = data;
-                self.restart_as(&server, status);
-            }
             (Change::Promote(request), SiteRole::Standby) => {
                 self.promote_standby(&server, request)?
             }
@@ -215,16 +213,12 @@ impl World {
                         "a rejoin deletes writes that no other site has".to_owned(),
                     );
                 }
-                let kept = (own.clone(), self.disks[&server.pvc_uid].data);
-                self.sites.kept.insert(server.pvc_uid.clone(), kept);
-                let kept_for = own.successor.clone().unwrap().cluster_id;
-                self.restart_as(
-                    &server,
-                    SiteStatus {
-                        kept_for,
-                        ..empty_standby()
-                    },
-                );
+                // The member keeps its data and its role until it has the copy.
+                let loading = SiteStatus {
+                    is_loading: true,
+                    ..own.clone()
+                };
+                self.sites.roles.insert(server.pvc_uid.clone(), loading);
             }
             (Change::Supersede(fork), SiteRole::Primary | SiteRole::Fenced) => {
                 self.supersede(&server, fork)
@@ -352,6 +346,9 @@ impl World {
         match server.status.role() {
             SiteRole::Standby if server.status.index == 0 && !self.sites.is_remote_slow => {
                 _ = self.sites.roles.insert(server.pvc_uid.clone(), copy)
+            }
+            SiteRole::Superseded if server.status.is_loading && !self.sites.is_remote_slow => {
+                self.restart_as(server, copy)
             }
             SiteRole::Fenced if successor.is_some() => self.restart_as(server, copy),
             SiteRole::Primary => self.supersede(server, successor?),

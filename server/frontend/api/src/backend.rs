@@ -187,8 +187,8 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn is_serving(&self) -> bool;
     /// Whether this member drains its clients.
     fn eviction(&self) -> &Arc<Eviction>;
-    /// Describes why this member is unhealthy, if it is.
-    fn health_problem(&self) -> Option<String>;
+    /// Why this member is unhealthy, if it is.
+    fn health_problem(&self) -> Option<contract::health::Problem>;
     /// Why probes must fail, if they must: this member drains its clients, or could not get a write committed. It
     /// waits for a write that is late.
     fn probe_problem(&self) -> impl Future<Output = Option<String>> + Send;

@@ -1,11 +1,13 @@
 //! The Maintenance service.
 
+use contract::health;
 use proto::etcdserverpb::{
     AlarmRequest, AlarmResponse, DefragmentRequest, DefragmentResponse, DowngradeRequest,
     DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest,
     MoveLeaderResponse, SnapshotRequest, StatusRequest, StatusResponse, alarm_request::AlarmAction,
     downgrade_request::DowngradeAction, maintenance_server::Maintenance,
 };
+use serde_json::json;
 use tonic::{Request, Response, Status};
 
 use crate::{MaintenanceBackend, caller::Caller, snapshot, status};
@@ -17,8 +19,7 @@ const UNKNOWN_METHOD: &str = "etcdserver: unknown method";
 /// writes. The operator reads this key (`operator/src/etcd.rs`); etcd's clients ignore it.
 const LAST_ENTRY_KEY: &str = "cairn-last-entry";
 /// Metadata of a status response: free bytes on the member's disk and the bytes that a snapshot needs, such as
-/// `12884901888/9663676416`. The key's presence also shows that the member transfers snapshots as RocksDB files. The
-/// operator reads this key too.
+/// `12884901888/9663676416`. The operator reads this key too.
 const SNAPSHOT_SPACE_KEY: &str = "cairn-snapshot-room";
 
 pub(crate) struct MaintenanceService<B> {
@@ -50,7 +51,7 @@ impl<B: MaintenanceBackend> Maintenance for MaintenanceService<B> {
         let mut response = self.backend.status().await.map_err(status::from_error)?;
         status::fill_header(&self.backend, &mut response.header);
         let mut response = Response::new(response);
-        // Cairn adds two facts for the operator as metadata, because etcd's message has no fields for them.
+        // Cairn adds three facts for the operator as metadata, because etcd's message has no fields for them.
         if let Some(entry) = self.backend.last_entry()
             && let Ok(value) = format!("{}/{}", entry.term, entry.index).parse()
         {
@@ -60,6 +61,11 @@ impl<B: MaintenanceBackend> Maintenance for MaintenanceService<B> {
             && let Ok(value) = format!("{}/{}", space.free, space.needed).parse()
         {
             response.metadata_mut().insert(SNAPSHOT_SPACE_KEY, value);
+        }
+        if let Some(problem) = self.backend.health_problem()
+            && let Ok(value) = json!(problem).to_string().parse()
+        {
+            response.metadata_mut().insert(health::METADATA_KEY, value);
         }
         Ok(response)
     }

@@ -132,7 +132,7 @@ impl api::MaintenanceBackend for NodeBackend {
         if own_state.leader == 0 {
             errors.push(Error::NoLeader.text().to_owned());
         }
-        errors.extend(self.health_problem());
+        errors.extend(self.health_problem().map(|problem| problem.to_string()));
         // The type `None` selects all alarms.
         for alarm in published.alarms.of(AlarmType::None) {
             let name = state::alarm_name(alarm.alarm);
