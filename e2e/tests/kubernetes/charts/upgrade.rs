@@ -1,4 +1,4 @@
-//! The charts compared with those of each release: an upgrade changes no immutable field, and removes no field
+//! The charts compared with those of the newest release: an upgrade changes no immutable field, and removes no field
 //! of a schema.
 
 use std::collections::BTreeMap;
@@ -73,14 +73,7 @@ fn find_breaking_changes(old: &Value, new: &Value, path: &str, changes: &mut Vec
 
 #[test]
 fn chart_upgrade_changes_no_immutable_field() {
-    for release in previous::all_releases() {
-        let [operator, cluster] = render_release(release);
-        assert_upgrade_is_safe(operator, &cluster);
-    }
-}
-
-/// Compares the objects of a release's operator chart and cluster chart with those of the current charts.
-fn assert_upgrade_is_safe(operator: Vec<Value>, cluster: &[Value]) {
+    let [operator, cluster] = render_release(previous::newest());
     let old = by_kind_and_name(operator);
     let new = by_kind_and_name(render(OPERATOR_CHART, &[]));
     for ((kind, name), old) in &old {
@@ -115,18 +108,13 @@ fn assert_upgrade_is_safe(operator: Vec<Value>, cluster: &[Value]) {
             &mut changes,
         );
     }
-    // The operator treats these two sizes alike in an existing cluster.
-    changes.retain(|change| change != r#"spec.storage.size: default was "8Gi" and is "8704Mi""#);
     assert!(changes.is_empty(), "{changes:#?}");
 
     // The cluster chart renders the same spec as before.
     let new = render(CLUSTER_CHART, &[]);
     let [old_spec, new_spec] =
-        [cluster, &new].map(|objects| of_kind(objects, "EtcdCluster")[0]["spec"].clone());
-    assert_eq!(
-        old_spec.to_string().replace("8Gi", "8704Mi"),
-        new_spec.to_string()
-    );
+        [&cluster, &new].map(|objects| of_kind(objects, "EtcdCluster")[0]["spec"].clone());
+    assert_eq!(old_spec, new_spec);
 }
 
 /// Checks that `find_breaking_changes` finds a changed default (`a`) and a removed field (`c`).

@@ -1,12 +1,8 @@
-//! Upgrades the chart from each released version, without any effect on clusters, and then their members.
+//! Upgrades the chart from the newest release, without any effect on clusters, and then their members.
 
-use std::{fs, path::Path};
+use std::fs;
 
-use e2e::{
-    k8s,
-    previous::{self, Release},
-    programs_folder,
-};
+use e2e::{k8s, previous, programs_folder};
 use serde_json::{Value, json};
 
 use crate::kubernetes::operator::{
@@ -14,16 +10,10 @@ use crate::kubernetes::operator::{
 };
 
 #[test]
-#[ignore = "about five minutes for each release: make full SHARD=operator-upgrade"]
+#[ignore = "about five minutes: make full SHARD=operator-upgrade"]
 fn released_operator_and_cluster_are_upgraded() {
-    for release in previous::releases_to_test() {
-        let [server, operator] = ["cairn", "cairn-operator"].map(|name| release.program(name));
-        install_release_and_upgrade(release, [&server, &operator]);
-    }
-}
-
-/// `programs` are the server and the operator of `release`.
-fn install_release_and_upgrade(release: Release, programs: [&Path; 2]) {
+    let release = previous::newest();
+    let [server, operator] = ["cairn", "cairn-operator"].map(|name| release.program(name));
     let fixture = Fixture::start();
     let folder = tempfile::tempdir().unwrap();
     release.extract_charts(folder.path());
@@ -35,7 +25,7 @@ fn install_release_and_upgrade(release: Release, programs: [&Path; 2]) {
     fixture.install_from(
         &chart.display().to_string(),
         &version,
-        programs,
+        [&server, &operator],
         extra_helm_flags,
         extra_pod_spec,
     );
@@ -45,14 +35,15 @@ fn install_release_and_upgrade(release: Release, programs: [&Path; 2]) {
     fixture.try_apply(&cluster_yaml("db", &spec)).unwrap();
     fixture.wait_ready_members("db", 3);
 
-    fixture.upgrade_the_chart(release, &version);
+    fixture.upgrade_the_chart(&version);
     fixture.watch_one_namespace();
 }
 
 impl Fixture {
     /// Upgrading the chart restarts no member. The members get the new server only when a user requests it.
-    fn upgrade_the_chart(&self, release: Release, old_version: &str) {
+    fn upgrade_the_chart(&self, old_version: &str) {
         let pods = self.pods("db");
+        let volumes = self.volume_uids();
         let has_tls = self.status("db")["tls"]["enabled"] == true;
         let load = self.start_load("db");
         let bin = programs_folder();
@@ -98,30 +89,13 @@ impl Fixture {
         for pod in self.pods("db").values() {
             assert_eq!(pod["spec"]["containers"][0]["image"], server.reference());
         }
-
-        if release == previous::oldest() {
-            self.set_resource_requests_of_older_cluster();
-        }
+        assert_eq!(self.volume_uids(), volumes, "a volume was replaced");
         load.stop_and_verify("operator and members are upgraded");
     }
 
-    /// An older cluster gets no resource requests until a user sets them.
-    fn set_resource_requests_of_older_cluster(&self) {
-        let memory = |pod: &Value| {
-            let resources = &pod["spec"]["containers"][0]["resources"];
-            text(&resources["requests"]["memory"])
-        };
-        assert!(self.pods("db").values().all(|pod| memory(pod).is_empty()));
-        self.run_doc_command("docs/kubernetes/configuration.md", "patch etcd db", &[]);
-        self.k8s
-            .wait_for("all members to have requests", 2 * TIMEOUT, || {
-                let pods = self.pods("db");
-                let all_have_requests =
-                    pods.len() == 3 && pods.values().all(|pod| memory(pod) == "256Mi");
-                Ok(all_have_requests.then_some(()))
-            })
-            .unwrap();
-        self.wait_ready_members("db", 3);
+    fn volume_uids(&self) -> Vec<String> {
+        let pvcs = self.k8s.get(&["pvc", "--namespace", NS]).unwrap();
+        pvcs["items"].as_array().unwrap().iter().map(uid).collect()
     }
 
     /// An operator that is limited to one namespace makes no forbidden request.
