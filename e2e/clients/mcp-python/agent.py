@@ -4,6 +4,8 @@ A job is a key below tasks/ with a number. Its result is the key with the same n
 The agent exits when each job has a result.
 
 Usage: agent.py NAME SECONDS_PER_JOB URL
+
+The variable CAIRN_MCP_SECRET must have the secret of the server.
 """
 
 import asyncio

@@ -1,14 +1,20 @@
 """The five recipes of docs/applications/mcp.md, with the official MCP client.
 
 Usage: recipes.py URL, or recipes.py cairn mcp [FLAG...]
+
+With a URL, the variable CAIRN_MCP_SECRET must have the secret of the server.
 """
 
 import asyncio
 import json
+import os
 import sys
 import uuid
+from contextlib import asynccontextmanager
 
+import httpx2
 from mcp import Client, StdioServerParameters
+from mcp.client.streamable_http import streamable_http_client
 
 
 class Refused(Exception):
@@ -137,11 +143,20 @@ async def registry(cairn):
     print("registry: gone:", *(change["key"] for change in answer["changes"] if change["deleted"]))
 
 
-def connect(target):
+@asynccontextmanager
+async def connect(target):
     """A client for a URL, or for a command with its arguments."""
-    if target[0].startswith("http"):
-        return Client(target[0])
-    return Client(StdioServerParameters(command=target[0], args=target[1:]))
+    if not target[0].startswith("http"):
+        async with Client(StdioServerParameters(command=target[0], args=target[1:])) as client:
+            yield client
+        return
+    headers = {"Authorization": f"Bearer {os.environ['CAIRN_MCP_SECRET']}"}
+    async with (
+        # A call can wait for 300 seconds.
+        httpx2.AsyncClient(headers=headers, timeout=330) as http,
+        Client(streamable_http_client(target[0], http_client=http)) as client,
+    ):
+        yield client
 
 
 async def main():

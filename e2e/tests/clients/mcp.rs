@@ -13,6 +13,7 @@ mod limited;
 mod local;
 mod oauth;
 mod recorder;
+mod secret;
 mod stdio;
 pub(crate) mod store;
 mod survey;

@@ -9,11 +9,14 @@ use std::{
 use e2e::{Kind, Process, programs_folder, tool};
 use serde_json::json;
 
-use super::harness::{Fixture, field_of_each};
+use super::harness::{Fixture, SECRET, field_of_each};
 use crate::clients::libraries::run;
 
 /// How long a program may take on a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(240);
+
+/// Where the programs find the secret of a URL.
+const SECRET_VARIABLE: &str = "CAIRN_MCP_SECRET";
 
 /// The output of `recipes.py`.
 const RECIPES_OUTPUT: &str = "\
@@ -49,7 +52,7 @@ pub fn python(program: &str) -> Command {
 fn recipes_run_over_http_against_etcd() {
     let mut command = python("recipes.py");
     let fixture = Fixture::start(Kind::Etcd, &[]);
-    command.arg(fixture.mcp.url());
+    command.arg(fixture.mcp.url()).env(SECRET_VARIABLE, SECRET);
     assert_eq!(run(command, fixture.folder.path(), TIMEOUT), RECIPES_OUTPUT);
 }
 
@@ -78,7 +81,7 @@ fn three_agents_survive_one_being_killed() {
             python("agent.py"),
             &log,
             &[name, work_seconds, &fixture.mcp.url()],
-            &[],
+            &[(SECRET_VARIABLE, SECRET)],
         )
     };
 

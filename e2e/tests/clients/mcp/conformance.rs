@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{
     clients::TIMEOUT,
-    harness::{Fixture, field_of_each},
+    harness::{Fixture, SECRET, field_of_each},
 };
 use crate::clients::libraries::run;
 
@@ -109,7 +109,7 @@ const EXPECTED_PASSES: [(&str, &[(&str, usize)]); 2] = [
 ];
 
 /// Runs a program of the installed npm packages, with the test's folder as its home and working directory.
-fn run_package(fixture: &Fixture, program: &str, arguments: &[&str]) -> String {
+fn run_package(fixture: &Fixture, program: &str, node_options: &str, arguments: &[&str]) -> String {
     let folder = fixture.folder.path();
     let mut command = Command::new(
         tool("clients/mcp-tools")
@@ -119,6 +119,7 @@ fn run_package(fixture: &Fixture, program: &str, arguments: &[&str]) -> String {
     command.args(arguments).current_dir(folder).env_clear();
     command
         .env("HOME", folder)
+        .env("NODE_OPTIONS", node_options)
         .env("PATH", env::var_os("PATH").unwrap());
     run(command, folder, TIMEOUT)
 }
@@ -134,7 +135,13 @@ fn conformance_suite_passes_except_excused_scenarios() {
     // The suite expects a YAML file, and JSON is valid YAML.
     let expected_failures = json!({"server": failing_scenarios}).to_string();
     fs::write(fixture.folder.path().join("excused.yml"), expected_failures).unwrap();
-    let url_flag = format!("--url={}", fixture.mcp.url());
+    // The suite takes no header, so the URL has the secret. The scenario that uses `http.request` drops the query.
+    let preload = format!(
+        "const http = require('http'), {{ request }} = http;
+         http.request = (to, ...rest) => request({{ ...to, path: to.path.split('?')[0] + '?secret={SECRET}' }}, ...rest);"
+    );
+    fs::write(fixture.folder.path().join("secret.cjs"), preload).unwrap();
+    let url_flag = format!("--url={}?secret={SECRET}", fixture.mcp.url());
     for (version, passing_scenarios) in EXPECTED_PASSES {
         let arguments = [
             "server",
@@ -144,7 +151,12 @@ fn conformance_suite_passes_except_excused_scenarios() {
             "--expected-failures=excused.yml",
         ];
         // The suite fails if an excused scenario passes, or another one fails.
-        let output = run_package(&fixture, "conformance", &arguments);
+        let output = run_package(
+            &fixture,
+            "conformance",
+            "--require=./secret.cjs",
+            &arguments,
+        );
         for (scenario, check_count) in passing_scenarios {
             let line = format!(" {scenario}: {check_count} passed");
             assert!(output.contains(&line), "{version}:{line} in {output}");
@@ -158,7 +170,9 @@ fn inspector_accepts_schemas_and_calls_tools() {
     let fixture = Fixture::start(Kind::Cairn, &["--allow-delete"]);
     let cairn = programs_folder().join("cairn");
     let stdio = json!({"command": cairn, "args": ["mcp", "--endpoints", fixture.server.url(), "--allow-delete"]});
-    let servers = json!({"stdio": stdio, "http": {"type": "http", "url": fixture.mcp.url()}});
+    let headers = json!({"Authorization": format!("Bearer {SECRET}")});
+    let http = json!({"type": "http", "url": fixture.mcp.url(), "headers": headers});
+    let servers = json!({"stdio": stdio, "http": http});
     let config = json!({"mcpServers": servers}).to_string();
     fs::write(fixture.folder.path().join("servers.json"), config).unwrap();
 
@@ -180,6 +194,7 @@ fn inspector_accepts_schemas_and_calls_tools() {
                 let output = run_package(
                     &fixture,
                     "mcp-inspector",
+                    "",
                     &[&common, extra_arguments].concat(),
                 );
                 serde_json::from_str(&output).unwrap()

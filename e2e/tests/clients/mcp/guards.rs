@@ -17,6 +17,11 @@ fn invalid_flags_are_refused_before_listening() {
         ("--prefix=", "must end with a slash"),
         ("--require-user", "also give --listen-addr"),
         ("--caller-id=a --listen-addr=127.0.0.1:0", "is for stdio"),
+        ("--secret-file=secret", "also give --listen-addr"),
+        (
+            "--listen-addr=127.0.0.1:0 --secret-file=secret --require-user",
+            "only one kind of login",
+        ),
         ("--listen-addr=2390", "an IP address and a port"),
         ("--endpoints=nothing", "names no member"),
         (
@@ -169,7 +174,7 @@ fn http_requests_are_checked() {
         ("Origin: http://localhost:1", 403),
         ("Origin: null", 403),
         ("Origin: https://app.test", 200),
-        ("Authorization: Bearer token", 401), // No OAuth issuer is configured.
+        ("Authorization: Bearer token", 401), // This is not the secret.
     ] {
         assert_eq!(
             fixture.mcp.post_for_status(&list, &[header]),

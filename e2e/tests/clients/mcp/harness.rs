@@ -1,7 +1,9 @@
 //! An instance of `cairn mcp` over HTTP, and a minimal client of the specification 2026-07-28.
 
 use std::{
+    fs::{self, Permissions},
     io,
+    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
@@ -20,7 +22,10 @@ use super::store::StoreClient;
 const PROTOCOL_VERSION: &str = "2026-07-28";
 const PATH: &str = "/mcp";
 /// What an instance logs when it accepts connections.
-const READY: &str = "serving MCP over HTTP";
+pub const READY: &str = "serving MCP over HTTP";
+/// The secret of each instance that has none of [`LOGIN_FLAGS`].
+pub const SECRET: &str = "the-secret-of-all-instances-in-tests";
+const LOGIN_FLAGS: [&str; 3] = ["--require-user", "--oidc-file", "--trusted-ca-file"];
 
 /// A one-member etcd or Cairn `server`, a direct client for it (`store`), and a `cairn mcp` instance in front of it.
 pub struct Fixture {
@@ -82,11 +87,20 @@ impl McpInstance {
                 .iter()
                 .map(|flag| flag.replace("{port}", &port.to_string())),
         );
+        let is_login = |flag: &&str| LOGIN_FLAGS.iter().any(|name| flag.starts_with(name));
+        let secret = (!flags.iter().any(is_login)).then_some(SECRET);
+        if let Some(secret) = secret {
+            let file = folder.join(format!("mcp-{port}.secret"));
+            fs::write(&file, secret).unwrap();
+            fs::set_permissions(&file, Permissions::from_mode(0o600)).unwrap();
+            arguments.push(format!("--secret-file={}", file.display()));
+        }
+
         let log = folder.join(format!("mcp-{port}.log"));
         let mut process = Process::cairn(&log, &arguments, &[]);
         process.wait_for(READY);
         Self {
-            client: Client { port },
+            client: Client { port, secret },
             process,
             arguments,
             log,
@@ -126,6 +140,8 @@ impl std::ops::Deref for McpInstance {
 #[derive(Clone, Copy)]
 pub struct Client {
     pub port: u16,
+    /// Sent with each request that has no other credentials.
+    pub secret: Option<&'static str>,
 }
 
 impl Client {
@@ -147,10 +163,14 @@ impl Client {
         message: &Value,
     ) -> io::Result<PendingRequest> {
         let body = message.to_string();
-        let headers: Vec<_> = header_lines
+        let bearer = self.secret.map(|secret| format!("Bearer {secret}"));
+        let mut headers: Vec<_> = header_lines
             .lines()
             .map(|line| line.split_once(": ").unwrap())
             .collect();
+        if !headers.iter().any(|(name, _)| *name == "Authorization") {
+            headers.extend(bearer.as_deref().map(|value| ("Authorization", value)));
+        }
         HttpRequest::post(path, &body)
             .with_headers(&headers)
             .begin(self.port)

@@ -9,7 +9,9 @@ use e2e::{
 };
 use serde_json::{Value, json};
 
-use super::harness::{Fixture, McpInstance, request, required_headers_for, tool_call, tool_result};
+use super::harness::{
+    Fixture, McpInstance, SECRET, request, required_headers_for, tool_call, tool_result,
+};
 use crate::clients::libraries::{run, write_tls_files};
 
 /// The header line for HTTP Basic authentication with `user:password`.
@@ -108,6 +110,10 @@ fn calls_use_permissions_of_etcd_user() {
         assert_eq!(changes["changes"][0]["key"], "before");
         let anonymous = McpInstance::start(folder, server.url(), &[&cacert]);
         anonymous.expect_error("unauthenticated", "read", json!({"key": "k"}));
+        // A password in place of the secret has its own permissions, and not those of the instance.
+        let write = tool_call("write", json!({"key": "k", "value": "v", "if_revision": 0}));
+        let (_, body) = as_writer.post(&write, &[&basic_auth_header("reader:pw")]);
+        assert!(body.contains("permission_denied"), "{body}");
 
         // This instance serves HTTPS with the member's certificate, and requires each caller to log in as an etcd user.
         let (certificate_flag, key_flag) = (&tls_flags[0], &tls_flags[1]);
@@ -199,12 +205,22 @@ fn client_certificate_authenticates_caller() {
     let ca = Authority::new("ca");
     replace(&folder.join("ca.crt"), ca.pem().as_bytes());
     let server_files = ca.issue(folder, "server", &CertificateSpec::default());
-    let mcp = fixture.add_mcp_instance(&[
-        &format!("--cert-file={}", server_files.certificate.display()),
+    let flags = [
+        &*format!("--cert-file={}", server_files.certificate.display()),
         &format!("--key-file={}", server_files.key.display()),
         &format!("--trusted-ca-file={}", folder.join("ca.crt").display()),
-    ]);
+    ];
     let read = tool_call("read", json!({"key": "k"}));
+
+    // TLS alone is no login.
+    let mcp = fixture.add_mcp_instance(&flags[..2]);
+    assert_eq!(curl_status(folder, &mcp, &read, &[]), 401);
+    assert_eq!(
+        curl_status(folder, &mcp, &read, &["--oauth2-bearer", SECRET]),
+        200
+    );
+
+    let mcp = fixture.add_mcp_instance(&flags);
     // The handshake fails without a client certificate, and with one from another CA.
     let handshake_failed = 0;
     assert_eq!(curl_status(folder, &mcp, &read, &[]), handshake_failed);

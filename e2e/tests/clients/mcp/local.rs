@@ -147,12 +147,13 @@ fn hosts_run_the_configurations_of_the_manual() {
     let script = [sources.join("hosts.py")];
     run_program(&programs.join("ruff"), &["check", "--no-cache"], &script);
     run_program(&programs.join("mypy"), &["--strict"], &script);
-    // The SDKs get a network namespace of their own, so they cannot call home. The store needs only its socket.
+    // The SDKs get a network namespace of their own, so they cannot call home. The ports of the page are free there.
     let page = root().join("docs/applications/mcp.md");
     let files = [programs.join("python"), script[0].clone(), page];
     let output = run_program(Path::new("/usr/bin/unshare"), &["--net"], &files);
     assert_eq!(
         output,
-        "mcpServers: 1\nservers: 2\nmcp_servers: 3\nOpenAI: 4\nClaude: connected\n"
+        "mcpServers: 1\nservers: 2\nmcp_servers: 3\nOpenAI: 4\nClaude: connected\n\
+         over HTTP, mcp_servers: 5\nover HTTP, OpenAI: 6\nover HTTP, Claude: connected\n"
     );
 }

@@ -20,6 +20,7 @@ pub mod mcp_server;
 pub mod migrate;
 mod offline;
 mod proxy_loop;
+mod secret;
 pub mod snapshot;
 mod srv;
 pub mod standby;

@@ -2,7 +2,7 @@
 
 pub(crate) mod grammar;
 
-use std::{net::SocketAddr, process::ExitCode, sync::Arc, thread};
+use std::{env, net::SocketAddr, path::PathBuf, process::ExitCode, sync::Arc, thread};
 
 use anyhow::Context;
 use api::CommonName;
@@ -20,7 +20,10 @@ use tokio::sync::watch;
 use tracing::{error, info};
 
 use self::grammar::{Mcp, McpHttp};
-use crate::local_store::LocalStore;
+use crate::{
+    local_store::LocalStore,
+    secret::{Secret, own_home},
+};
 
 /// Maximum number of requests on one HTTP/2 connection.
 const MAX_STREAMS: u32 = 1024;
@@ -103,21 +106,25 @@ async fn serve_http(
     };
 
     let mut options = HttpOptions {
-        // What a client must present. Only a listener on loopback can be used without credentials.
         required: if http.require_user {
             Required::User
         } else if oauth.is_some() {
             Required::Token
-        } else if http.trusted_ca.is_none() && address.ip().is_loopback() {
-            Required::Nothing
-        } else {
+        } else if http.trusted_ca.is_some() {
             Required::Certificate
+        } else {
+            Required::Secret
         },
+        has_secret: None,
         oauth,
         certificate_name: |extensions| Some(extensions.get::<CommonName>()?.0.to_string()),
         hosts: http.hosts.clone(),
         origins: http.origins.clone(),
     };
+    if options.required == Required::Secret {
+        let secret = load_secret(http)?;
+        options.has_secret = Some(Box::new(move |headers, uri| secret.is_in(headers, uri)));
+    }
     if !address.ip().is_unspecified() {
         options.hosts.push(address.ip().to_string());
         // Allowing the server's own origin is safe: it serves no pages, so no script has that origin.
@@ -155,6 +162,29 @@ async fn serve_http(
     // `join` polls `stopping` first, which installs the signal handlers before `serving` reports readiness.
     futures::future::join(stopping, serving).await;
     Ok(())
+}
+
+/// The secret is in a file, so that a host's configuration survives a restart.
+fn load_secret(http: &McpHttp) -> anyhow::Result<Secret> {
+    // Each port has its own file, so the secret that one instance is sent opens no other.
+    let default_path = || {
+        let state = env::var_os("XDG_STATE_HOME")
+            .map(PathBuf::from)
+            .filter(|path| path.is_absolute())
+            .or_else(|| Some(own_home()?.join(".local/state")))?;
+        Some(state.join(format!("cairn/mcp-{}.secret", http.address.port())))
+    };
+    let path = http.secret_file.clone().or_else(default_path).context(
+        "HTTP clients need a secret, and this user has no home to keep it in: give --secret-file",
+    )?;
+    let file = path.display().to_string();
+    let secret = Secret::from_file(&path)
+        .with_context(|| format!("{file} cannot be used as --secret-file"))?;
+    info!(
+        file,
+        "clients must send the secret in this file, as 'Authorization: Bearer SECRET'"
+    );
+    Ok(secret)
 }
 
 /// Loads the OAuth settings.

@@ -10,7 +10,7 @@ use axum::{
     routing::{any, get},
 };
 use http::{
-    Extensions, HeaderMap, HeaderValue, Method, StatusCode,
+    Extensions, HeaderMap, HeaderValue, Method, StatusCode, Uri,
     header::{ACCEPT, AUTHORIZATION, RETRY_AFTER, WWW_AUTHENTICATE},
     request::Parts,
 };
@@ -38,11 +38,17 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(WAIT_RANGE.end().unsigned_
 const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "[::1]"];
 /// The `WWW-Authenticate` challenge that asks for the name and password of an etcd user.
 const BASIC_CHALLENGE: &str = r#"Basic realm="cairn", charset="UTF-8""#;
+/// The challenge that asks for the secret.
+const SECRET_CHALLENGE: &str = r#"Bearer realm="cairn""#;
+
+type SecretCheck = dyn Fn(&HeaderMap, &Uri) -> bool + Send + Sync;
 
 /// Which requests are served.
 pub struct HttpOptions {
     /// The identity that a request needs.
     pub required: Required,
+    /// With [`Required::Secret`], whether a request has the secret.
+    pub has_secret: Option<Box<SecretCheck>>,
     /// Which bearer tokens are accepted. `None` accepts no token.
     pub oauth: Option<OAuth>,
     /// Extracts the common name of the verified client certificate from the extensions that the listener put on a
@@ -169,7 +175,16 @@ impl HttpEndpoint {
         } = &*self.shared;
         let required = self.options.required;
         let oauth = self.options.oauth.as_ref();
-        let identity = authenticator.identify(store, required, oauth, &parts.headers, common_name);
+        let has_secret = self.options.has_secret.as_ref();
+        let has_secret = has_secret.is_some_and(|check| check(&parts.headers, &parts.uri));
+        let identity = authenticator.identify(
+            store,
+            required,
+            oauth,
+            &parts.headers,
+            common_name,
+            has_secret,
+        );
         let identity = match identity.await {
             Ok(identity) => identity,
             Err(error) => return self.refuse(error, &parts.headers),
@@ -208,8 +223,13 @@ impl HttpEndpoint {
                         .is_some();
                     headers.append(WWW_AUTHENTICATE, oauth.challenge(had_token));
                 }
-                if self.options.required != Required::Token {
-                    headers.append(WWW_AUTHENTICATE, HeaderValue::from_static(BASIC_CHALLENGE));
+                let challenge = match self.options.required {
+                    Required::Secret => Some(SECRET_CHALLENGE),
+                    Required::Certificate | Required::User => Some(BASIC_CHALLENGE),
+                    Required::Token => None,
+                };
+                if let Some(challenge) = challenge {
+                    headers.append(WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
                 }
                 StatusCode::UNAUTHORIZED
             }

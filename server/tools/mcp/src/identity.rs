@@ -32,8 +32,8 @@ const MAX_LOGGED_CHARS: usize = 100;
 /// The minimum credentials that an HTTP request must have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Required {
-    /// No credentials. Use this only for a listener on loopback.
-    Nothing,
+    /// The secret of the user that started the server, or an etcd user.
+    Secret,
     /// A verified client certificate, or an etcd user.
     Certificate,
     /// The name and password of an etcd user, or a bearer token if OAuth is configured.
@@ -96,7 +96,7 @@ impl Authenticator {
         }
     }
 
-    /// The identity of a caller on this machine: over stdio, or on loopback.
+    /// The identity of a caller on this machine: over stdio, or with the secret.
     pub fn local(&self) -> Identity {
         Identity {
             principal: LOCAL.to_owned(),
@@ -107,8 +107,7 @@ impl Authenticator {
         }
     }
 
-    /// Identifies an HTTP request. `common_name` is the common name of its verified client certificate. Wrong
-    /// credentials are refused even where none are required.
+    /// Identifies an HTTP request. `common_name` is the common name of its verified client certificate.
     pub async fn identify(
         &self,
         store: &Failover,
@@ -116,11 +115,18 @@ impl Authenticator {
         oauth: Option<&OAuth>,
         headers: &HeaderMap,
         common_name: Option<String>,
+        has_secret: bool,
     ) -> Result<Identity> {
+        if has_secret {
+            return Ok(self.local());
+        }
         let unauthenticated = |message| {
             let advice = match oauth {
                 Some(_) => {
                     "Send an access token: 'Authorization: Bearer TOKEN'. The header WWW-Authenticate leads to its issuers."
+                }
+                None if required == Required::Secret => {
+                    "Send this server's secret: 'Authorization: Bearer SECRET'. The log of this server names the file that has it."
                 }
                 None => {
                     "Send the name and password of an etcd user: 'Authorization: Basic' and NAME:PASSWORD in base64."
@@ -153,7 +159,12 @@ impl Authenticator {
                 ));
             }
             let (name, password) = parse_basic(header.as_bytes()).ok_or_else(|| {
-                unauthenticated("the Authorization header has no Basic credentials")
+                unauthenticated(match required {
+                    Required::Secret => {
+                        "the Authorization header does not have this server's secret"
+                    }
+                    _ => "the Authorization header has no Basic credentials",
+                })
             })?;
             return Ok(Identity {
                 principal: format!("user:{name}"),
@@ -164,15 +175,12 @@ impl Authenticator {
 
         // Without an Authorization header, only a client certificate can identify the caller.
         match (required, common_name) {
-            (Required::User | Required::Token, _) | (Required::Certificate, None) => {
-                Err(unauthenticated("the request has no credentials"))
-            }
-            (_, Some(name)) => Ok(Identity {
+            (Required::Certificate, Some(name)) => Ok(Identity {
                 principal: format!("certificate:{name}"),
                 on_behalf_of: Some(name.into()),
                 ..self.local()
             }),
-            (Required::Nothing, None) => Ok(self.local()),
+            _ => Err(unauthenticated("the request has no credentials")),
         }
     }
 
@@ -225,7 +233,7 @@ fn refuse_login(name: &str, status: &Status) -> Error {
 }
 
 /// The token in an `Authorization` header (RFC 6750).
-pub(crate) fn parse_bearer(header: &[u8]) -> Option<&str> {
+pub fn parse_bearer(header: &[u8]) -> Option<&str> {
     let (scheme, token) = str::from_utf8(header).ok()?.split_once(' ')?;
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }

@@ -43,7 +43,7 @@ mod txn;
 mod watch;
 
 pub use expiry::Retention;
-pub use identity::Required;
+pub use identity::{Required, parse_bearer};
 pub use oauth::OAuth;
 pub use parsers::check_parsers;
 pub use server::{Options, Server};

@@ -55,6 +55,8 @@ pub struct McpHttp {
     pub require_user: bool,
     /// Which bearer tokens are accepted. With `require_user`, a request needs a token or a password.
     pub oauth: Option<McpOAuth>,
+    /// The file with the secret that clients need if there is no other login; `None` for the default file.
+    pub secret_file: Option<PathBuf>,
     /// The allowed values of `Host`, besides loopback and the listen address.
     pub hosts: Vec<String>,
     /// The allowed values of `Origin`, each with its port.
@@ -77,7 +79,7 @@ pub struct McpOAuth {
 }
 
 /// The flags that need `--listen-addr`.
-const HTTP_FLAGS: [&str; 11] = [
+const HTTP_FLAGS: [&str; 12] = [
     "allowed-hosts",
     "allowed-origins",
     "allowed-users",
@@ -88,6 +90,7 @@ const HTTP_FLAGS: [&str; 11] = [
     "require-user",
     "resource-url",
     "scopes",
+    "secret-file",
     "trusted-ca-file",
 ];
 
@@ -119,6 +122,9 @@ pub(crate) struct McpArgs {
     /// Serve Streamable HTTP on this address, such as 127.0.0.1:2390, instead of standard input and output
     #[arg(long, value_name = "ADDRESS")]
     listen_addr: Option<String>,
+    /// Without another login, require the secret in this file of each HTTP client, and create the file if it is missing; by default ~/.local/state/cairn/mcp-PORT.secret
+    #[arg(long, value_name = "FILE")]
+    secret_file: Option<String>,
     /// The host names that HTTP clients use for this server, besides localhost and the listen address
     #[arg(long, value_name = "HOSTS")]
     allowed_hosts: Vec<String>,
@@ -214,6 +220,7 @@ fn parse_http(args: &McpArgs, matches: &ArgMatches) -> Result<Option<McpHttp>, S
         trusted_ca: path(&args.trusted_ca_file),
         require_user: args.require_user,
         oauth: None,
+        secret_file: path(&args.secret_file),
         hosts: list_items(&args.allowed_hosts)
             .map(check_host)
             .collect::<Result<_, _>>()?,
@@ -241,6 +248,12 @@ fn check_exposure(http: &McpHttp) -> Result<(), String> {
         return Err("--trusted-ca-file needs TLS: also give --cert-file and --key-file".to_owned());
     }
     let has_identity = http.require_user || http.trusted_ca.is_some() || http.oauth.is_some();
+    if has_identity && http.secret_file.is_some() {
+        return Err(
+            "--secret-file is for a server without --require-user, --oidc-file and --trusted-ca-file: give only one kind of login"
+                .to_owned(),
+        );
+    }
     let is_protected = http.certificate.is_some() && has_identity;
     if !address.ip().is_loopback() && !is_protected {
         return Err(format!(

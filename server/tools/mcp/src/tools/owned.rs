@@ -56,7 +56,7 @@ impl Tool for MyClaims {
     async fn run(self, call: &Call) -> Result<Owned> {
         if self.holder.is_none() && call.identity.is_anonymous() {
             return Err(Error::invalid(
-                "holder is missing: without a login, only that distinguishes you from other agents",
+                "holder is missing: without a user of your own, only that distinguishes you from other agents",
             ));
         }
         let span = Span::Prefix(OwnerRecord::prefix(call));
