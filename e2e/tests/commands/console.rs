@@ -1,11 +1,13 @@
 //! `cairn ui`: its guards by raw HTTP, and its pages in Chromium, which `clients/browser/console.js` drives.
 
-use std::{env, fs, path::Path, process::Command, time::Duration};
+mod space;
+
+use std::{env, fs, os::unix::fs::PermissionsExt, path::Path, process::Command, time::Duration};
 
 use e2e::{
     Kind, Member, Process, Server,
     http::{HttpRequest, HttpResponse},
-    root, tool,
+    programs_folder, root, tool,
 };
 use etcd_client::{Client, LockOptions, PutOptions, Txn, TxnOp};
 use k8s_pb::{
@@ -58,6 +60,12 @@ fn start_console(folder: &Path, name: &str, endpoints: &str, flags: &[&str]) -> 
     (console, link)
 }
 
+/// The address and the secret.
+fn split_link(link: &str) -> (&str, &str) {
+    let link = link.trim_start_matches("http://");
+    link.split_once("/?secret=").unwrap()
+}
+
 /// `line` is the method and the path, and each header is `Name: value`.
 fn request(address: &str, line: &str, headers: &[&str]) -> HttpResponse {
     let (method, path) = line.split_once(' ').unwrap();
@@ -81,7 +89,7 @@ fn request(address: &str, line: &str, headers: &[&str]) -> HttpResponse {
 /// A console, with a client that has logged in.
 struct Tab {
     address: String,
-    cookie: String,
+    authorization: String,
     _console: Process,
     _folder: tempfile::TempDir,
 }
@@ -90,19 +98,10 @@ impl Tab {
     fn open(endpoints: &str, flags: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let (console, link) = start_console(folder.path(), "console", endpoints, flags);
-        let (address, query) = link.trim_start_matches("http://").split_once('/').unwrap();
-        let login = request(
-            address,
-            &format!("GET /{query}"),
-            &[&format!("Host: {address}")],
-        );
+        let (address, secret) = split_link(&link);
         Self {
             address: address.to_owned(),
-            cookie: login.headers["set-cookie"]
-                .split(';')
-                .next()
-                .unwrap()
-                .to_owned(),
+            authorization: format!("Bearer {secret}"),
             _console: console,
             _folder: folder,
         }
@@ -113,7 +112,7 @@ impl Tab {
         let origin = format!("http://{}", self.address);
         let headers = &[
             ("Host", &*self.address),
-            ("Cookie", &self.cookie),
+            ("Authorization", &self.authorization),
             ("Origin", &origin),
         ];
         let mut response = HttpRequest {
@@ -225,6 +224,90 @@ fn large_revision_is_listed_undone_and_reverted_whole() {
 }
 
 #[test]
+fn undo_from_the_history_covers_only_the_keys_of_its_revision() {
+    let folder = tempfile::tempdir().unwrap();
+    let server = Server::start(Kind::Cairn, folder.path(), &[]);
+    let (store, tab) = (
+        StoreClient::new(server.url()),
+        Tab::open(server.url(), &["--write"]),
+    );
+    let run = |line: &str| Ended::of(&mut cairn(server.url(), line)).assert(0, &[]);
+    let keys = ["apple", "melon", "order:01", "order:02", "zoo"];
+    // (the change, the history that shows it, the number of its keys)
+    let changes: [(&dyn Fn(), &str, usize); 6] = [
+        (&|| _ = run("del --prefix order:"), "/history", 2),
+        (&|| _ = run("del --prefix order:"), "/history?prefix=o", 2),
+        (&|| _ = run("del a n"), "/history", 2),
+        (&|| _ = run("del zoo"), "/history?deleted=1", 1),
+        (&|| _ = run("del order:01"), "/history?prefix=order:", 1),
+        (&|| _ = store.put(&["apple", "zoo"], b"x", 0), "/history", 2),
+    ];
+    for (round, (change, history, count)) in changes.into_iter().enumerate() {
+        run("del a zz");
+        store.put(&keys, b"before", 0);
+        change();
+        let link = attribute_before(&tab.get(history), "href", "Undo to before this");
+        // Later writes lie between the keys of each change, and have their prefixes.
+        let later = ["banana", "order:011", "zoo2"];
+        store.put(&later, round.to_string().as_bytes(), 0);
+
+        let plan = tab.get(&link);
+        assert!(!plan.contains("for all keys"), "{plan}");
+        let button = attribute_before(&plan, "action", &format!(">Write {count} key"));
+        assert_has(
+            &tab.send("POST", &button, ""),
+            &format!("Wrote {count} key"),
+        );
+        for key in keys {
+            assert_eq!(store.list(key)[0].value(), b"before", "{key} in {link}");
+        }
+        for key in later {
+            let value = round.to_string();
+            assert_eq!(
+                store.list(key)[0].value(),
+                value.as_bytes(),
+                "{key} in {link}"
+            );
+        }
+    }
+}
+
+#[test]
+fn browser_gets_the_link_in_a_private_file() {
+    let folder = tempfile::tempdir().unwrap();
+    let home = folder.path().to_str().unwrap();
+    let launcher = folder.path().join("xdg-open");
+    let script = r#"#!/bin/sh
+{ echo "$@"; stat -c %a "$1"; cat "$1"; } >~/part; mv ~/part ~/opened
+"#;
+    fs::write(&launcher, script).unwrap();
+    fs::set_permissions(&launcher, fs::Permissions::from_mode(0o755)).unwrap();
+
+    // A browser is opened only from a terminal, which `script` provides.
+    let line = "cairn ui --listen=127.0.0.1:0 --endpoints=127.0.0.1:1 & \
+                until [ -e ~/opened ]; do sleep 0.05; done; kill $!; wait";
+    let path = format!("{home}:{}:/usr/bin:/bin", programs_folder().display());
+    let mut terminal = Process::spawn(
+        Command::new("/usr/bin/script"),
+        &folder.path().join("terminal"),
+        &["--quiet", "--command", line, "/dev/null"],
+        &[("HOME", home), ("PATH", &path), ("DISPLAY", ":0")],
+    );
+    terminal.wait_for_exit();
+
+    let log = terminal.log();
+    let link = log.lines().find(|line| line.starts_with("http")).unwrap();
+    let opened = fs::read_to_string(folder.path().join("opened")).unwrap();
+    let [arguments, mode, page] = opened.lines().collect::<Vec<_>>()[..] else {
+        panic!("{opened}");
+    };
+    assert!(!arguments.contains(split_link(link).1), "{arguments}");
+    assert_eq!(mode, "600");
+    assert_has(page, &format!("url={link}\""));
+    assert!(!Path::new(arguments).exists());
+}
+
+#[test]
 fn save_changes_only_what_was_edited_and_warns_of_broken_json() {
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(Kind::Cairn, folder.path(), &[]);
@@ -305,34 +388,35 @@ async fn only_its_own_pages_with_the_secret_are_served() {
     let server = Server::start(Kind::Etcd, folder.path(), &[]);
     for (flags, write_status) in [(&[][..], 403), (&["--write"], 303)] {
         let (_console, link) = start_console(folder.path(), "console", server.url(), flags);
-        let (address, query) = link.trim_start_matches("http://").split_once('/').unwrap();
+        let (address, secret) = split_link(&link);
         let (host, origin) = (
             &*format!("Host: {address}"),
             &*format!("Origin: http://{address}"),
         );
 
-        let login = request(address, &format!("GET /{query}"), &[host]);
-        let cookie = &login.headers["set-cookie"];
-        assert!(cookie.contains("HttpOnly"), "{cookie}");
-        let cookie = &*format!("Cookie: {}", cookie.split(';').next().unwrap());
-        let wrong_cookie = &*format!("{cookie}0");
+        let bearer = &*format!("Authorization: Bearer {secret}");
+        let wrong_bearer = &*format!("{bearer}0");
         for (line, headers, status) in [
             ("GET /", &[host][..], 401),
             ("GET /?secret=0", &[host], 401),
-            ("GET /live/changes", &[host, wrong_cookie], 401),
-            ("GET /", &["Host: console.example:2391", cookie], 403),
-            ("GET /", &[host, cookie, "Origin: http://127.0.0.1:1"], 403),
-            ("POST /edit?key=k", &[host, cookie], 403),
-            ("POST /edit?key=k", &[host, cookie, "Origin: null"], 403),
+            (&format!("GET /?secret={secret}"), &[host], 200),
+            ("GET /live/changes", &[host, wrong_bearer], 401),
+            ("GET /", &["Host: console.example:2391", bearer], 403),
+            ("GET /", &[host, bearer, "Origin: http://127.0.0.1:1"], 403),
+            ("POST /edit?key=k", &[host, bearer], 403),
+            ("POST /edit?key=k", &[host, bearer, "Origin: null"], 403),
             ("POST /edit?key=k", &[host, origin], 401),
-            ("GET /nothing", &[host, cookie], 404),
-            ("GET /key?key=k&revision=x", &[host, cookie], 400),
-            ("GET /", &[host, cookie], 200),
-            ("GET /space", &[host, cookie], 200),
-            ("GET /history", &[host, cookie], 200),
+            ("GET /nothing", &[host, bearer], 404),
+            ("GET /key?key=k&revision=x", &[host, bearer], 400),
+            ("GET /", &[host, bearer], 200),
+            ("GET /space", &[host, bearer], 200),
+            ("GET /history", &[host, bearer], 200),
         ] {
             let response = request(address, line, headers);
             assert_eq!(response.status, status, "{line} {headers:?}: {response:?}");
+            // A browser would send a cookie to other ports.
+            assert!(!response.headers.contains_key("set-cookie"));
+            assert!(!response.body.contains(secret));
             assert!(
                 response.headers["content-security-policy"].starts_with("default-src 'none'"),
                 "{response:?}"
@@ -344,7 +428,7 @@ async fn only_its_own_pages_with_the_secret_are_served() {
             e2e::client::get(server.url(), "k", serializable).await,
             None
         );
-        let response = request(address, "POST /edit?key=k", &[host, cookie, origin]);
+        let response = request(address, "POST /edit?key=k", &[host, bearer, origin]);
         assert_eq!(response.status, write_status, "{response:?}");
         let value = e2e::client::get(server.url(), "k", serializable).await;
         assert_eq!(value.is_some(), !flags.is_empty());
@@ -375,6 +459,7 @@ fn scripts_pass_the_type_checker_and_the_linter() {
     let folder = tempfile::tempdir().unwrap();
     let scripts = [
         root().join("server/tools/console/assets/console.js"),
+        root().join("server/tools/console/assets/session.js"),
         tool("clients/browser").join("console.js"),
     ];
     let mut check = Command::new(tool("clients/browser").join("node_modules/.bin/tsc"));
@@ -457,13 +542,20 @@ async fn pages_work_in_chromium() {
         &["--command-timeout=100ms"],
     );
 
+    let small_folder = tempfile::tempdir().unwrap();
+    let quota = ["--quota-backend-bytes=4000000"];
+    let small = Server::start(Kind::Cairn, small_folder.path(), &quota);
+
     let mut node = Command::new("node");
     node.arg(driver)
-        .args([&link, &lost_link, endpoint])
+        .args([&link, &lost_link, endpoint, small.url()])
+        .arg(programs_folder().join("cairn"))
+        .env("XDG_STATE_HOME", folder.path())
         .args(env::var_os("CAIRN_SCREENSHOTS"));
     let output = tokio::task::block_in_place(|| run(node, folder.path(), TIMEOUT));
     println!("{output}");
     assert!(output.ends_with("all steps passed\n") && !load.is_finished());
+    load.abort();
 }
 
 async fn fill(mut client: Client) {

@@ -190,7 +190,7 @@ impl Fixture {
             r#"for round in 1 2; do
               {console} > link 2> errors &
               for _ in $(seq 600); do grep -q secret link && break; sleep 0.1; done
-              curl --silent --location --noproxy '*' --cookie-jar cookies "$(cat link)" | grep -o '3 of 3 endpoints'
+              curl --silent --noproxy '*' "$(cat link)" | grep -o '3 of 3 endpoints'
               cut -d/ -f3 link; kill -INT $!; wait $!; sleep 3; rm link
             done"#
         );

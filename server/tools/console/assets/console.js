@@ -1,4 +1,4 @@
-// Keeps the live parts of a page current, switches the theme, and handles keys. Pages also work without it.
+// Keeps the live parts of a page current, switches the theme, and handles keys.
 // @ts-check
 "use strict";
 
@@ -44,7 +44,10 @@ function connect() {
   if (document.hidden || isPaused) return;
   for (const part of document.querySelectorAll("div")) {
     if (!part.dataset.live) continue;
-    const source = new EventSource(part.dataset.live);
+    // An EventSource cannot send a header.
+    const address = new URL(part.dataset.live, location.href);
+    address.searchParams.set("secret", localStorage.getItem("secret") ?? "");
+    const source = new EventSource(address);
     source.onmessage = (event) => {
       showConnection("");
       update(part, event.data);
@@ -79,18 +82,34 @@ function handleKey(event) {
   }
 }
 
-addEventListener("DOMContentLoaded", () => {
+/** Hides the plan of an undo, with its button, while the form shows other choices than those that it was made with. */
+function followChoices() {
+  const [form, plan, outdated] = ["choices", "plan", "outdated"].map((id) => document.getElementById(id));
+  if (!(form instanceof HTMLFormElement) || !plan || !outdated) return;
+  const readChoices = () => JSON.stringify([...new FormData(form).values()]);
+  const planned = readChoices();
+  form.addEventListener("input", () => {
+    plan.hidden = readChoices() !== planned;
+    outdated.hidden = !plan.hidden;
+  });
+}
+
+// session.js sends this event for each page that it shows.
+addEventListener("page", () => {
   document.getElementById("theme")?.addEventListener("click", switchTheme);
   const pause = document.getElementById("pause");
+  isPaused = false;
   pause?.addEventListener("click", () => {
     isPaused = !isPaused;
     pause.setAttribute("aria-pressed", String(isPaused));
     connect();
   });
-  document.addEventListener("visibilitychange", connect);
-  document.addEventListener("selectionchange", () => postponed.forEach((html, part) => update(part, html)));
-  document.addEventListener("keydown", handleKey);
+  followChoices();
   connect();
 });
+addEventListener("storage", (event) => event.key === "secret" && connect());
+document.addEventListener("visibilitychange", connect);
+document.addEventListener("selectionchange", () => postponed.forEach((html, part) => update(part, html)));
+document.addEventListener("keydown", handleKey);
 // Leaving the page would otherwise look like a lost connection.
 addEventListener("beforeunload", () => sources.forEach((source) => (source.onerror = null)));

@@ -2,26 +2,25 @@
 //! its port. So a request needs a loopback `Host` (against DNS rebinding) and the secret; a write also needs the
 //! console's own `Origin`.
 //!
-//! The secret moves from the printed link into a cookie. So the address of a page has no secret, and can be shared.
+//! The console sets no cookie, because browsers send cookies to all ports of an address. `assets/session.js` keeps the
+//! secret where only this port's pages can read it, and adds it to each request. So the address of a page has no secret,
+//! and can be shared.
 
 use std::{net::IpAddr, sync::Arc};
 
-use aws_lc_rs::constant_time::verify_slices_are_equal;
 use axum::{
     extract::{Request, State},
     http::{
-        HeaderMap, HeaderName, HeaderValue, Method, StatusCode,
-        header::{self, COOKIE, HOST, ORIGIN, SET_COOKIE},
+        HeaderName, HeaderValue, Method, StatusCode,
+        header::{self, HOST, ORIGIN},
         uri::Authority,
     },
     middleware::Next,
-    response::{IntoResponse, Redirect, Response},
+    response::{IntoResponse, Response},
 };
-use parking_lot::Mutex;
 
-use crate::{App, frame, params::Params};
+use crate::{App, frame};
 
-const SECRET_PARAMETER: &str = "secret";
 /// Added to every response.
 const HEADERS: [(HeaderName, &str); 4] = [
     (
@@ -30,63 +29,11 @@ const HEADERS: [(HeaderName, &str); 4] = [
          form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
     ),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-    // With `no-referrer`, a browser would send its forms with `Origin: null`.
+    // No other port learns an address. With `no-referrer`, some browsers would write with `Origin: null`.
     (header::REFERRER_POLICY, "same-origin"),
     // Values must not stay in the browser's cache on disk.
     (header::CACHE_CONTROL, "no-store"),
 ];
-
-pub(crate) struct Access {
-    secret: String,
-    single_use_secret: Mutex<Option<String>>,
-}
-
-fn new_secret() -> String {
-    hex::encode(rand::random::<[u8; 16]>())
-}
-
-fn is_same_secret(a: &str, b: &str) -> bool {
-    verify_slices_are_equal(a.as_bytes(), b.as_bytes()).is_ok()
-}
-
-impl Access {
-    pub fn new() -> Self {
-        Self {
-            secret: new_secret(),
-            single_use_secret: Mutex::default(),
-        }
-    }
-
-    pub fn login_path(&self) -> String {
-        format!("/?{SECRET_PARAMETER}={}", self.secret)
-    }
-
-    pub fn single_use_login_path(&self) -> String {
-        format!(
-            "/?{SECRET_PARAMETER}={}",
-            self.single_use_secret.lock().insert(new_secret())
-        )
-    }
-
-    fn accepts_login(&self, given: &str) -> bool {
-        let mut single_use = self.single_use_secret.lock();
-        is_same_secret(given, &self.secret)
-            || single_use
-                .take_if(|secret| is_same_secret(given, secret))
-                .is_some()
-    }
-
-    fn has_cookie(&self, headers: &HeaderMap, name: &str) -> bool {
-        let lines = headers
-            .get_all(COOKIE)
-            .iter()
-            .filter_map(|line| line.to_str().ok());
-        let mut cookies = lines
-            .flat_map(|line| line.split(';'))
-            .filter_map(|pair| pair.trim().split_once('='));
-        cookies.any(|(found, value)| found == name && is_same_secret(value, &self.secret))
-    }
-}
 
 pub(crate) async fn guard(State(app): State<Arc<App>>, request: Request, next: Next) -> Response {
     let mut response = match intercept(&app, &request) {
@@ -99,7 +46,7 @@ pub(crate) async fn guard(State(app): State<Arc<App>>, request: Request, next: N
     response
 }
 
-/// The response to a login or to a refused request; `None` if the request may pass.
+/// The response to a refused request; `None` if the request may pass.
 fn intercept(app: &App, request: &Request) -> Option<Response> {
     let headers = request.headers();
     let text_of = |name| {
@@ -130,30 +77,13 @@ fn intercept(app: &App, request: &Request) -> Option<Response> {
             "It came from another site, not from the console.",
         );
     }
-    // The page that asks for the secret needs its style.
+    // The page that asks for the secret needs its style and its scripts.
     if request.uri().path().starts_with("/assets/") {
         return None;
     }
 
-    // Browsers share cookies among ports, so each console names its own.
-    let cookie = format!("cairn-console-{}", host.port_u16().unwrap_or(80));
-    let login =
-        Params::parse(request.uri().query().unwrap_or_default().as_bytes()).text(SECRET_PARAMETER);
-    if login.is_some_and(|given| app.access.accepts_login(&given)) {
-        let cookie = format!(
-            "{cookie}={}; Path=/; HttpOnly; SameSite=Lax",
-            app.access.secret
-        );
-        return Some(([(SET_COOKIE, cookie)], Redirect::to("/")).into_response());
-    }
-    if !app.access.has_cookie(headers, &cookie) {
-        let advice = "Open the link that 'cairn ui' has printed in your terminal, then return to this address. Each \
-                      start prints a new link.";
-        return refuse(
-            StatusCode::UNAUTHORIZED,
-            "This browser is not logged in",
-            advice,
-        );
+    if !(app.options.has_secret)(headers, request.uri()) {
+        return Some((StatusCode::UNAUTHORIZED, frame::login()).into_response());
     }
     if is_write && !app.options.allows_writes {
         return refuse(

@@ -122,6 +122,20 @@ pub(crate) fn refusal(title: &str, advice: &str) -> Html<String> {
     Html(document(title, &body).into_string())
 }
 
+/// The page for a request without the secret, which each click on a link is. If the browser has the secret, the script
+/// replaces this page with the requested one.
+pub(crate) fn login() -> Html<String> {
+    let body = html! {
+        main #login.refusal {
+            img src="/assets/icon.svg" alt="" width="48" height="48";
+            h1 { "This browser is not logged in" }
+            p { "Open the link that 'cairn ui' has printed in your terminal, then return to this address. Each start prints a new link." }
+            noscript { "The console needs JavaScript." }
+        }
+    };
+    Html(document("Console", &body).into_string())
+}
+
 fn document(title: &str, body: &Markup) -> Markup {
     html! {
         (DOCTYPE)
@@ -132,6 +146,7 @@ fn document(title: &str, body: &Markup) -> Markup {
                 title { (title) " · Cairn" }
                 link rel="icon" href="/assets/icon.svg";
                 link rel="stylesheet" href="/assets/console.css";
+                script src="/assets/session.js" {}
                 script src="/assets/console.js" {}
             }
             body { (body) }

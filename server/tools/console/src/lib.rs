@@ -1,4 +1,4 @@
-//! The console of `cairn ui`: pages that the server renders, with one script that keeps parts of them live.
+//! The console of `cairn ui`: pages that the server renders, with scripts that log a browser in and keep parts live.
 //!
 //! Owns: the pages, their links and assets, and which browser may see them.
 //!
@@ -22,7 +22,7 @@ use std::{path::PathBuf, sync::Arc};
 use axum::{
     Router,
     extract::DefaultBodyLimit,
-    http::header::CONTENT_TYPE,
+    http::{HeaderMap, Uri, header::CONTENT_TYPE},
     middleware,
     routing::{MethodRouter, get},
 };
@@ -31,7 +31,6 @@ use inspect::{Archive, Cluster, Span, State};
 use tokio::sync::Semaphore;
 
 use self::{
-    access::Access,
     frame::Section,
     monitor::Monitor,
     pages::{edit, history, key, keys, load, locks, overview, space, undo},
@@ -55,7 +54,11 @@ pub struct Options {
     pub allows_writes: bool,
     /// The folder for the plans of undo.
     pub plan_folder: PathBuf,
+    /// Whether a request has the secret. The scripts send it as a bearer token, or as the parameter `secret`.
+    pub has_secret: Box<SecretCheck>,
 }
+
+type SecretCheck = dyn Fn(&HeaderMap, &Uri) -> bool + Send + Sync;
 
 /// A console.
 pub struct Console(Arc<App>);
@@ -65,7 +68,6 @@ struct App {
     /// A random number, which the forms of this console carry.
     id: i64,
     options: Options,
-    access: Access,
     monitor: Monitor,
     scans: space::Scans,
     plans: undo::Plans,
@@ -81,27 +83,16 @@ impl App {
 }
 
 impl Console {
-    /// Creates a console with a new secret, and begins to sample the cluster for its plots.
+    /// Creates a console, and begins to sample the cluster for its plots.
     pub fn new(options: Options) -> Self {
         Self(Arc::new(App {
             monitor: Monitor::start(options.cluster.clone(), options.members.clone()),
             id: rand::random(),
             options,
-            access: Access::new(),
             scans: space::Scans::default(),
             plans: undo::Plans::default(),
             replay_permit: Semaphore::new(1),
         }))
-    }
-
-    /// The path and query that log a browser in.
-    pub fn login_path(&self) -> String {
-        self.0.access.login_path()
-    }
-
-    /// Like [`Console::login_path`], but valid only once.
-    pub fn single_use_login_path(&self) -> String {
-        self.0.access.single_use_login_path()
     }
 
     /// All routes.
@@ -139,6 +130,10 @@ impl Console {
             .route(
                 "/assets/console.js",
                 asset("text/javascript", include_str!("../assets/console.js")),
+            )
+            .route(
+                "/assets/session.js",
+                asset("text/javascript", include_str!("../assets/session.js")),
             )
             .route(
                 "/assets/icon.svg",

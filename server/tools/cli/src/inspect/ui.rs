@@ -1,10 +1,11 @@
 //! `cairn ui`: connects the crate `console` to a cluster and a socket, and opens a browser.
 
 use std::{
-    env,
-    io::{self, IsTerminal},
+    env, future,
+    io::{self, IsTerminal, Write},
     net::{Ipv4Addr, SocketAddr},
     process::Stdio,
+    time::Duration,
 };
 
 use anyhow::Context;
@@ -13,7 +14,8 @@ use config::Credentials;
 use console::Console;
 use inspect::Source;
 use process::command::wait_for_signal;
-use tokio::{net::TcpListener, process::Command, task::spawn_blocking};
+use tempfile::NamedTempFile;
+use tokio::{net::TcpListener, process::Command, task::spawn_blocking, time::sleep};
 
 use super::{
     connect,
@@ -21,16 +23,24 @@ use super::{
     print,
     undo::plan_folder,
 };
+use crate::secret::{Secret, own_home};
 
 /// With a fixed port, a link to a page also works in the console of a colleague.
 const DEFAULT_PORT: u16 = 2391;
+/// How long a browser has to start, and to read the file with the link.
+const LAUNCH_TIME: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(command: &Inspect, flags: &UiFlags) -> anyhow::Result<()> {
     let archive = match archiver::open_source(&command.source).await? {
         Some(Source::Archive(archive)) => Some(archive),
         _ => None,
     };
+    let listener = bind(flags.listen).await?;
+    // A browser keeps the secret for whatever serves this port later. So it must end with this process.
+    let secret = Secret::random();
+    let link = secret.link(&format!("http://{}", listener.local_addr()?));
     let console = Console::new(console::Options {
+        has_secret: Box::new(move |headers, uri| secret.is_in(headers, uri)),
         cluster: connect(command)?,
         members: Members::new(&command.client)?.with_discovery(flags.cluster),
         user: match &command.client.credentials {
@@ -51,33 +61,48 @@ pub(super) async fn run(command: &Inspect, flags: &UiFlags) -> anyhow::Result<()
         },
     });
 
-    let listener = bind(flags.listen).await?;
-    let origin = format!("http://{}", listener.local_addr()?);
     let mode = if flags.write {
         "It can change keys."
     } else {
         "It only reads; start it with --write to edit and undo."
     };
     note!("The console runs until ctrl-C. {mode} Keep its link secret: it has your rights.");
-    print(&format!("{origin}{}\n", console.login_path()))?;
-    if !flags.no_browser && has_desktop() {
-        // Other users can see the arguments of a process, so this link works only once.
-        let link = format!("{origin}{}", console.single_use_login_path());
-        let mut open = Command::new("xdg-open");
-        // Without xdg-open, the user opens the printed link.
-        let _ = open
-            .arg(link)
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn();
-    }
+    print(&format!("{link}\n"))?;
 
+    let launch = async {
+        // Without xdg-open, the user opens the printed link.
+        if let Ok(_page) = open_browser(&link) {
+            sleep(LAUNCH_TIME).await;
+        }
+        future::pending().await
+    };
     let input_end = async { spawn_blocking(|| io::copy(&mut io::stdin(), &mut io::sink())).await };
     tokio::select! {
         served = axum::serve(listener, console.router()) => served.context("could not serve the console"),
         signal = wait_for_signal() => signal,
         _ = input_end, if flags.exit_with_stdin => Ok(()),
+        never = launch, if !flags.no_browser && has_desktop() => never,
     }
+}
+
+/// Other users can see the arguments of a process. So the browser gets the name of a private file that leads to the link.
+fn open_browser(link: &str) -> io::Result<NamedTempFile> {
+    // A browser from a snap, as on Ubuntu, can read neither /tmp nor the hidden files of the home.
+    let folder = own_home().unwrap_or_else(env::temp_dir);
+    let mut page = tempfile::Builder::new()
+        .prefix("cairn-console-")
+        .suffix(".html")
+        .tempfile_in(folder)?;
+    writeln!(
+        page,
+        r#"<!DOCTYPE html><title>Cairn</title><meta http-equiv="refresh" content="0;url={link}">"#
+    )?;
+    Command::new("xdg-open")
+        .arg(page.path())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()?;
+    Ok(page)
 }
 
 async fn bind(address: Option<SocketAddr>) -> anyhow::Result<TcpListener> {

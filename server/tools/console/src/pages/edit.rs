@@ -57,11 +57,11 @@ async fn read(app: &App, key: &Bytes) -> Result<Option<KeyValue>> {
         .await
 }
 
-/// A later console on the same port gets the cookie of an old tab, and may show another cluster.
+/// A later console on the same port gets the forms of an old tab after the next login, and may show another cluster.
 fn check_console(app: &App, query: &Params) -> Result<()> {
     ensure!(
         query.number("console")?.is_none_or(|id| id == app.id),
-        "nothing was changed: this form is of an earlier console, which may have shown another cluster. Go back, copy your text, and reload the page"
+        "nothing was changed: this form is of an earlier console, which may have shown another cluster. Copy your text, and open the key again"
     );
     Ok(())
 }
@@ -101,7 +101,8 @@ fn form(
     let body = html! {
         (notice)
         @if let Some(text) = text {
-            form #edit.card.stack method="post" action=(action("/edit")) {
+            // Without `autocomplete`, a browser puts the text of an earlier visit into the form of a later revision.
+            form #edit.card.stack method="post" action=(action("/edit")) autocomplete="off" {
                 @if let Span::Prefix(prefix) = span {
                     label { "Name" @if !prefix.is_empty() { ", after " (widgets::name(prefix)) } input name="name" required autofocus; }
                 }
@@ -120,7 +121,7 @@ fn form(
             p.notice.info { "This value is binary, has control characters or is a Secret, so it cannot be edited here." }
         }
         @if current.is_some() {
-            form.card.actions method="post" action=(action("/delete")) {
+            form.card.actions method="post" action=(action("/delete")) autocomplete="off" {
                 label.choice { input type="checkbox" required; "I want to delete this key" }
                 button.danger { "Delete" }
             }
@@ -174,7 +175,7 @@ pub(crate) async fn save(
     if let Some(error) = find_json_error(base, &text).filter(|_| !fields.has("anyway")) {
         let notice = html! {
             p.notice.warning { strong { "Not saved: this is not valid JSON: " } (error) "." }
-            label.choice { input type="checkbox" name="anyway" value="1" form="edit"; "Save it all the same" }
+            label.choice { input type="checkbox" name="anyway" value="1" form="edit" autocomplete="off"; "Save it all the same" }
         };
         return Ok(Outcome::Show(
             StatusCode::UNPROCESSABLE_ENTITY,

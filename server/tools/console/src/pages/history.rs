@@ -147,7 +147,7 @@ pub(crate) async fn page(Request { app, query, .. }: Request) -> Result<Page> {
         @if revisions.is_empty() {
             div.card { (widgets::empty(if only_deleted { "No deletions found" } else { "No changes found" }, Markup::default())) }
         }
-        @for revision in revisions.iter().rev() { (revision_card(revision, skip, &this_link, &span, secrets)) }
+        @for revision in revisions.iter().rev() { (revision_card(revision, selection, &this_link, &span, secrets)) }
         div.pager {
             span.note { "Searched revisions " (found.coverage.first_revision) " to " (found.coverage.last_revision) }
             @if up_to.is_some() { a href=(this_link) { "Newest changes" } }
@@ -240,7 +240,7 @@ fn has_hidden_values(change: &Change, secrets: Secrets) -> bool {
 
 fn revision_card(
     revision: &Revision,
-    skip: Option<usize>,
+    selection: Selection,
     page: &Link,
     span: &Span,
     secrets: Secrets,
@@ -248,20 +248,18 @@ fn revision_card(
     let Some(first) = revision.shown.first() else {
         return Markup::default();
     };
-    let passed = skip.unwrap_or(0) + revision.shown.len();
+    let passed = selection.skip.unwrap_or(0) + revision.shown.len();
     let unshown = revision.count - passed;
     let rest = page
         .clone()
         .with_number("to", Some(revision.number))
         .with("skip", passed.to_string());
-    // From the history of the whole store, an undo covers only the innermost folder with all keys of the revision.
-    let undone = match span {
+    // An undo reads its whole span, so it gets a smaller one than the store.
+    let searched = match span {
         Span::Prefix(prefix) if prefix.is_empty() && revision.count == 1 => {
             Span::Key(first.key.clone())
         }
-        Span::Prefix(prefix) if prefix.is_empty() => Span::Prefix(revision.common.slice_ref(
-            proto::keys::folder_at_depth(&revision.common, 0, usize::MAX),
-        )),
+        Span::Prefix(prefix) if prefix.is_empty() => Span::Prefix(revision.common.clone()),
         _ => span.clone(),
     };
     html! {
@@ -270,7 +268,7 @@ fn revision_card(
                 h2 { "Revision " (first.revision) }
                 @if let Some(time) = first.time { span.note { (widgets::format_time(time)) } }
                 @if let Some(user) = &first.user { span.note { "by " (widgets::name(user.as_bytes())) } }
-                a href=(undo::link_to(&undone).with_number("to", Some(first.revision - 1))) { "Undo to before this" }
+                a href=(undo::link_to_change(&searched, revision.number, selection.only_deleted)) { "Undo to before this" }
             }
             @for change in &revision.shown {
                 p.change { (widgets::change_badge(change.kind)) (widgets::key_link(&change.key, 0)) }

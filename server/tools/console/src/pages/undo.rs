@@ -1,17 +1,23 @@
 //! An undo: its form, its plan, and its result.
 
-use std::{collections::VecDeque, path::PathBuf, sync::Arc};
+use std::{
+    collections::{HashSet, VecDeque},
+    path::PathBuf,
+    sync::Arc,
+};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use axum::http::StatusCode;
+use bytes::Bytes;
 use inspect::{
-    Point, Source, Span, Store,
+    Change, Point, Query, Source, Span, Store,
     text::{count, escape, number},
     undo::{Action, Leased, Options, Plan, Progress, Summary, plan_path},
 };
 use jiff::Timestamp;
 use maud::{Markup, html};
 use parking_lot::Mutex;
+use tokio::sync::SemaphorePermit;
 
 use crate::{
     App,
@@ -65,17 +71,32 @@ fn named_plan(app: &App, query: &Params, name: &str) -> Option<(u64, PathBuf)> {
 }
 
 /// The page for the keys of a span, which may be all.
-pub(crate) fn link_to(span: &Span) -> Link {
+fn link_to(span: &Span) -> Link {
     Link::to_span("/undo", span).with_flag("all", span.name().is_empty())
+}
+
+/// The plan that returns the keys which one revision changed in a span, and no others, to the revision before.
+pub(crate) fn link_to_change(span: &Span, revision: i64, only_deleted: bool) -> Link {
+    let link = Link::to_span("/undo", span).with_number("to", Some(revision - 1));
+    match span {
+        Span::Key(_) => link,
+        Span::Prefix(_) => link
+            .with_number("change", Some(revision))
+            .with_flag("deleted", only_deleted),
+    }
 }
 
 pub(crate) async fn page(Request { app, query, .. }: Request) -> Result<Page> {
     let span = query.span();
     if let Some((_, path)) = named_plan(&app, &query, "revert") {
         let plan = Plan::revert(&path, Arc::new(app.options.cluster.clone())).await?;
-        return Ok(to_page(&plan.span.clone(), show_plan(&app, plan, &[])));
+        return Ok(to_page(
+            &plan.span.clone(),
+            show_plan(&app, plan, None, &[]),
+        ));
     }
-    if span.name().is_empty() && !query.has("all") {
+    let change = query.number("change")?;
+    if span.name().is_empty() && !query.has("all") && change.is_none() {
         let advice = html! { "Or " a href=(link_to(&span)) { "plan an undo of all keys" } "." };
         return Ok(to_page(
             &span,
@@ -84,10 +105,15 @@ pub(crate) async fn page(Request { app, query, .. }: Request) -> Result<Page> {
     }
 
     let body = html! {
+        @if let Some(revision) = change { (explain_change(&query, revision)) }
         (form(&query, app.options.archive.is_some()))
         @if query.has("to") {
-            @match make_plan(&app, &query).await {
-                Ok((plan, warnings)) => (show_plan(&app, plan, &warnings)),
+            @match make_plan(&app, &query, change).await {
+                // The script shows one of the two, so the plan's button is never beside other choices than its own.
+                Ok((plan, warnings)) => {
+                    div #plan { (show_plan(&app, plan, change, &warnings)) }
+                    p #outdated.notice.info hidden { "The choices have changed. Show the plan again." }
+                }
                 Err(error) => (widgets::error(&error)),
             }
         }
@@ -101,6 +127,18 @@ fn to_page(span: &Span, content: Markup) -> Page {
         .with_heading(widgets::breadcrumbs("/keys", "Keys", span))
 }
 
+fn explain_change(query: &Params, revision: i64) -> Markup {
+    let span = query.span();
+    html! {
+        p.notice.info {
+            "This undo covers only the keys that revision " (revision) @if query.has("deleted") { " deleted. " } @else { " changed. " }
+            @if !span.name().is_empty() {
+                a href=(link_to(&span).with("to", query.bytes("to"))) { "Include all keys with the prefix " (widgets::name(span.name())) }
+            }
+        }
+    }
+}
+
 fn form(query: &Params, has_archive: bool) -> Markup {
     let example = if has_archive {
         "4711, 90m or 2026-12-24T18:00:00Z"
@@ -108,9 +146,11 @@ fn form(query: &Params, has_archive: bool) -> Markup {
         "4711"
     };
     html! {
-        form.card.fields action="/undo" {
+        form #choices.card.fields action="/undo" autocomplete="off" {
             (span_field(&query.span()))
-            @if query.has("all") { input type="hidden" name="all" value="1"; }
+            @for name in ["all", "change", "deleted"] {
+                @if let Some(value) = query.text(name) { input type="hidden" name=(name) value=(value); }
+            }
             label {
                 @if has_archive { "Return to revision or time" } @else { "Return to revision" }
                 input name="to" value=[query.text("to")] placeholder=(example) required;
@@ -129,8 +169,54 @@ fn form(query: &Params, has_archive: bool) -> Markup {
     }
 }
 
-/// Also returns the source's warnings.
-async fn make_plan(app: &App, query: &Params) -> Result<(Plan, Vec<String>)> {
+/// The cluster's own history is quicker, so the archive is read only for what the cluster lacks.
+async fn choose_source<'a>(
+    app: &'a App,
+    span: &Span,
+    point: Point,
+) -> Result<(Source, Option<SemaphorePermit<'a>>)> {
+    let cluster = Arc::new(app.options.cluster.clone());
+    let oldest = *cluster.revisions(span).await?.start();
+    let is_in_cluster = matches!(point, Point::Revision(revision) if revision >= oldest);
+    Ok(
+        match app.options.archive.clone().filter(|_| !is_in_cluster) {
+            Some(archive) => (
+                Source::Archive(archive),
+                Some(app.replay_permit.acquire().await?),
+            ),
+            None => (Source::Store(cluster), None),
+        },
+    )
+}
+
+/// The keys that a revision changed. No prefix or range can stand for them: a transaction writes any keys.
+async fn read_changed_keys(app: &App, query: &Params, revision: i64) -> Result<HashSet<Bytes>> {
+    let (span, before) = (query.span(), Point::Revision(revision.saturating_sub(1)));
+    let (source, _permit) = choose_source(app, &span, before).await?;
+    let search = Query {
+        span,
+        after: Some(before),
+        up_to: Point::Revision(revision),
+    };
+    let only_deleted = query.has("deleted");
+    let mut keys = HashSet::new();
+    let mut visit = |change: Change| {
+        if !only_deleted || change.after.is_none() {
+            // A slice would keep the whole response, with its values.
+            keys.insert(Bytes::copy_from_slice(&change.key));
+        }
+        Ok(())
+    };
+    source.changes(&search, &mut visit).await?;
+    ensure!(
+        !keys.is_empty(),
+        "revision {revision} is compacted, or changed none of these keys"
+    );
+    Ok(keys)
+}
+
+/// With `change`, the plan covers only the keys of that revision. Also returns the source's warnings.
+async fn make_plan(app: &App, query: &Params, change: Option<i64>) -> Result<(Plan, Vec<String>)> {
     let point = Point::parse(&query.text("to").unwrap_or_default(), Timestamp::now())?;
     let choice = LEASE_CHOICES
         .into_iter()
@@ -142,28 +228,27 @@ async fn make_plan(app: &App, query: &Params) -> Result<(Plan, Vec<String>)> {
         planned_at: query.number("planned")?,
         allows_other_history: false,
         folder: app.options.plan_folder.clone(),
+        request: String::new(),
     };
 
-    // The cluster's own history is quicker, so the archive is read only for what the cluster lacks.
-    let cluster = Arc::new(app.options.cluster.clone());
-    let oldest = *cluster.revisions(&options.span).await?.start();
-    let is_in_cluster = matches!(point, Point::Revision(revision) if revision >= oldest);
-    let (source, _permit) = match app.options.archive.clone().filter(|_| !is_in_cluster) {
-        Some(archive) => (
-            Source::Archive(archive),
-            Some(app.replay_permit.acquire().await?),
-        ),
-        None => (Source::Store(cluster.clone()), None),
+    let keys = match change {
+        Some(revision) => Some(read_changed_keys(app, query, revision).await?),
+        None => None,
     };
+    let covers = |key: &Bytes| keys.as_ref().is_none_or(|keys| keys.contains(key));
+
+    let (source, _permit) = choose_source(app, &options.span, point).await?;
     let (past, warnings) = source.state_at(&options.span, point).await?;
-    Ok((Plan::new(&past, cluster, &options).await?, warnings))
+    let cluster = Arc::new(app.options.cluster.clone());
+    let plan = Plan::for_keys(&past, cluster, &options, covers).await?;
+    Ok((plan, warnings))
 }
 
 fn plan_link(plan: &Plan, parameter: &str) -> Link {
-    link_to(&plan.span).with(parameter, plan.id().to_string())
+    Link::to_span("/undo", &plan.span).with(parameter, plan.id().to_string())
 }
 
-fn show_plan(app: &App, plan: Plan, warnings: &[String]) -> Markup {
+fn show_plan(app: &App, plan: Plan, change: Option<i64>, warnings: &[String]) -> Markup {
     let writes = plan.summary.writes();
     let deletes = plan.summary.of(Action::Delete).count > 0;
     let title = match &plan {
@@ -176,10 +261,10 @@ fn show_plan(app: &App, plan: Plan, warnings: &[String]) -> Markup {
             span,
             ..
         } => {
-            let scope = if span.name().is_empty() {
-                " for all keys"
-            } else {
-                ""
+            let scope = match change {
+                Some(revision) => format!(" for the keys of revision {revision}"),
+                None if span.name().is_empty() => " for all keys".to_owned(),
+                None => String::new(),
             };
             format!("Plan{scope}: from revision {planned_at} back to {to_revision}")
         }
@@ -212,7 +297,7 @@ fn show_plan(app: &App, plan: Plan, warnings: &[String]) -> Markup {
 }
 
 async fn find_plan(app: &App, query: &Params) -> Result<Plan> {
-    const UNKNOWN: &str = "this console no longer has your plan, or it was another console's";
+    const UNKNOWN: &str = "this console no longer has your plan, or it was another console's. Reload the page for a new plan";
     let (id, path) = named_plan(app, query, "plan").context(UNKNOWN)?;
     let shown = app.plans.take(id);
     if !path.exists() {
@@ -230,8 +315,7 @@ pub(crate) async fn apply(Request { app, query, .. }: Request) -> Result<Outcome
     let mut plan = match find_plan(&app, &query).await.context("nothing was written") {
         Ok(plan) => plan,
         Err(error) => {
-            let body =
-                html! { (widgets::error(&error)) (form(&query, app.options.archive.is_some())) };
+            let body = widgets::error(&error);
             return Ok(Outcome::Show(StatusCode::CONFLICT, to_page(&span, body)));
         }
     };
