@@ -18,14 +18,14 @@ use std::{
 
 use e2e::{
     Etcdctl, Kind, Member, Server,
-    client::{channel, put, status},
-    pages, previous,
+    client::{channel, put, short_log_flags, status},
+    pages,
     process::copy,
     setting, target_folder, tool,
 };
 use proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, HashKvRequest, LeaseGrantRequest, LeaseLeasesRequest,
-    PutRequest, RangeRequest, kv_client::KvClient, lease_client::LeaseClient,
+    CompactionRequest, DefragmentRequest, DeleteRangeRequest, HashKvRequest, LeaseGrantRequest,
+    LeaseLeasesRequest, PutRequest, RangeRequest, kv_client::KvClient, lease_client::LeaseClient,
     maintenance_client::MaintenanceClient,
 };
 use rand::{Rng, SeedableRng, rngs::StdRng};
@@ -361,27 +361,27 @@ async fn bit_flips_are_refused_or_harmless() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damaged_block_stops_server_on_read() {
     let folder = tempfile::tempdir().unwrap();
-    let mut server = Server::start(Kind::Cairn, folder.path(), &SHORT_LOG_FLAGS);
+    let mut server = Server::start(Kind::Cairn, folder.path(), &[]);
     for round in 0..4 {
         write_workload(server.url(), round).await;
     }
+    // This leaves all rows in merged tables. So the restarted server replays no write, which would bring blocks into its
+    // cache, and it neither writes nor deletes a table while this test damages them.
+    let mut maintenance = MaintenanceClient::new(channel(server.url()));
+    maintenance.defragment(DefragmentRequest {}).await.unwrap();
     server.stop();
     server.restart();
 
     let engine = folder.path().join("data/member/engine");
-    let mut tables: Vec<PathBuf> = files(&engine)
-        .into_iter()
-        .filter(|file| file.extension().is_some_and(|extension| extension == "sst"))
-        .map(|file| engine.join(file))
-        .collect();
-    tables.sort_by_key(|file| fs::metadata(file).unwrap().len());
+    let mut tables = files(&engine);
+    tables.retain(|file| file.extension().is_some_and(|extension| extension == "sst"));
     // Byte 20 is in each table's first block, which holds rows.
     for table in &tables {
-        flip_bit(table, 20, 3);
+        flip_bit(&engine.join(table), 20, 3);
     }
 
     let served = state(server.url()).await;
-    assert!(served.is_err(), "{served:?}");
+    assert!(served.is_err(), "served in spite of damage in {tables:?}");
     let began = Instant::now();
     while server.exit_status().is_none() {
         assert!(began.elapsed() < TIMEOUT, "{}", server.log());
@@ -436,24 +436,18 @@ async fn received_engine_files_install_only_if_intact() {
     assert_only_intact_snapshot_installs(Kind::Cairn).await;
 }
 
-/// Cairn's first release sends a database instead of the engine's files.
+/// etcd sends a database instead of the engine's files.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "runs an earlier release: make full SHARD=releases"]
+#[ignore = "the gate damages only engine files: make full SHARD=slow"]
 async fn received_database_installs_only_if_intact() {
-    assert_only_intact_snapshot_installs(Kind::CairnRelease(previous::oldest())).await;
+    assert_only_intact_snapshot_installs(Kind::Etcd).await;
 }
 
 /// Recreates a crash of member "c" between receiving a snapshot and installing it. `others` is the kind of the senders.
 async fn assert_only_intact_snapshot_installs(others: Kind) {
     let folder = tempfile::tempdir().unwrap();
-    let flags = || {
-        SHORT_LOG_FLAGS
-            .iter()
-            .map(|&flag| flag.to_owned())
-            .collect()
-    };
     let members = [("a", others), ("b", others), ("c", Kind::Cairn)]
-        .map(|(name, kind)| Member::new(kind, name).with_flags(flags()));
+        .map(|(name, kind)| Member::new(kind, name).with_flags(short_log_flags(kind)));
     let mut servers = Server::start_cluster(folder.path(), &members);
 
     // Wait until "c" has applied a first write.
