@@ -1,6 +1,5 @@
 //! The words in which the command line, the console and the operator describe a site.
 
-use jiff::Timestamp;
 use proto::cairnpb::{Fork, SiteRole, SiteStatus};
 
 use crate::fork::has_source_of;
@@ -21,14 +20,6 @@ pub fn describe_lag(status: &SiteStatus) -> String {
     let seconds = status.lag_millis as f64 / 1000.0;
     let at_least = if status.current_at == 0 { "over " } else { "" };
     format!("{at_least}{seconds:.1} s, {} entries", status.lag_entries)
-}
-
-/// Formats milliseconds since 1970, where 0 is unknown.
-pub fn format_time(millis: i64) -> String {
-    match Timestamp::from_millisecond(millis) {
-        Ok(time) if millis != 0 => format!("{time:.3}"),
-        _ => "an unknown time".to_owned(),
-    }
 }
 
 /// What becomes of a member that a promotion of its own site has left behind.
