@@ -115,7 +115,7 @@ fn escape(text: &str) -> String {
 }
 
 #[test]
-fn reference_page_matches_flag_tables() {
+fn generated_page_matches_flag_tables() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/reference/flags.md");
     let page = render_page();
     assert!(page.contains("| `--cairn-wal-segment-bytes` | `67108864` |"));
@@ -124,6 +124,6 @@ fn reference_page_matches_flag_tables() {
     }
     assert!(
         fs::read_to_string(&path).unwrap() == page,
-        "docs/reference/flags.md is stale: run this test with CAIRN_WRITE=1"
+        "docs/reference/flags.md is stale: run `make generate`"
     );
 }
