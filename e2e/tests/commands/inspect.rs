@@ -229,9 +229,11 @@ fn rows_of_du_add_up_and_can_be_passed_on() {
         let mut command = fixture.command(line);
         Ended::of(command.arg(OsStr::from_bytes(argument)))
     };
-    for key in [b"\xfdjfs1", b"\xfdjfs2"] {
+    for digit in b'0'..b'5' {
+        let key = [&b"\xfdjfs"[..], &[digit]].concat();
         let mut command = fixture.command("put");
-        Ended::of(command.arg(OsStr::from_bytes(key)).arg("x".repeat(5000))).assert(0, &[]);
+        command.arg(OsStr::from_bytes(&key)).arg("x".repeat(1000));
+        Ended::of(&mut command).assert(0, &[]);
     }
 
     let table = fixture.run("du").assert(0, &[]).output;

@@ -421,6 +421,12 @@ mod tests {
     };
 
     #[test]
+    fn wide_characters_keep_columns_aligned() {
+        let rows = ["东京", "köln"].map(|name| [name.to_owned(), "x".to_owned()]);
+        assert_eq!(align_columns(&rows), ["东京  x", "köln  x"]);
+    }
+
+    #[test]
     fn renders_healthy_cluster() {
         let expected = r#"prod/db: Running, 3/3 ready, version 0.1.0
 ├── Activity: none

@@ -51,6 +51,20 @@ fn tools_show_size_and_history_of_their_prefix() {
 }
 
 #[test]
+fn du_finds_prefixes_without_a_slash() {
+    let fixture = Fixture::start(Kind::Cairn, &[]);
+    for number in 10..30 {
+        fixture.mcp.create_key(&format!("order:{number}"), "paid");
+    }
+    fixture.mcp.create_key("order:big", &"x".repeat(50_000));
+
+    let prefixes = &fixture.mcp.expect_success("du", json!({}))["prefixes"];
+    let names = field_of_each(prefixes, "name");
+    assert_eq!(names, json!(["", "order:", "order:big"]));
+    assert_eq!(prefixes[1]["rest"]["keys"], 20);
+}
+
+#[test]
 fn health_follows_the_store_and_metrics_count_calls() {
     let mut fixture = Fixture::start(Kind::Cairn, &["--command-timeout=200ms"]);
     let port = fixture.mcp.port;
