@@ -484,7 +484,7 @@ async fn either_server_starts_after_failed_takeover() {
         dir.run_cairn_until_crash_at(failpoint);
     }
     assert_eq!(dump_keys(&dir.start(Kind::Cairn, &[])), expected);
-    assert_eq!(fs::metadata(dir.database()).unwrap().len(), 0);
+    assert!(!dir.database().exists());
 }
 
 /// If the old etcd's log ends with a request that was denied, Cairn refuses the data and says how to proceed.

@@ -358,8 +358,7 @@ fn etcd_continues_after_failed_takeover() {
     let cairn = Server::start(Kind::Cairn, folder.path(), &[]);
     assert_eq!(state(&cairn), expected);
     let snap = folder.path().join("data/member/snap");
-    assert_eq!(snap.join("db").metadata().unwrap().len(), 0);
-    assert!(snap.join("db.superseded").exists());
+    assert!(!snap.join("db").exists() && snap.join("db.superseded").exists());
 }
 
 /// etcd applies committed entries while it writes them to its log, so a crash can leave its database ahead.

@@ -204,8 +204,10 @@ fn cairn_restarts_after_failed_etcd_start() {
             fs::write(data.join("member/snap").join(unfinished), "x").unwrap();
         }
         create_leftover();
-        let database_bytes = || fs::metadata(database_path(&data)).unwrap().len();
-        assert_ne!(database_bytes(), 0, "{expected_message}: nothing is left");
+        assert!(
+            database_path(&data).exists(),
+            "{expected_message}: nothing is left"
+        );
         let check = Command::new(target_folder().join("cairn"))
             .arg("check")
             .arg(format!("--data-dir={}", data.display()))
@@ -229,8 +231,7 @@ fn cairn_restarts_after_failed_etcd_start() {
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
             .filter(|name| !name.ends_with("superseded"))
             .collect();
-        assert_eq!(leftovers, ["db"]);
-        assert_eq!(database_bytes(), 0);
+        assert!(leftovers.is_empty(), "{leftovers:?}");
         overwrite_keys(&cairn, round + 1);
     }
 }

@@ -42,7 +42,7 @@ pub(crate) struct Node {
     threads: Vec<JoinHandle<()>>,
     tasks: JoinSet<()>,
     peer_runtime: tokio::runtime::Handle,
-    /// Keeps an etcd out of the data directory. A standby has none.
+    /// Keeps an etcd out of a data directory whose WAL is in `--wal-dir`. A standby has none.
     _etcd_lock: Option<File>,
 }
 
@@ -195,7 +195,7 @@ impl Node {
             threads,
             tasks,
             peer_runtime,
-            _etcd_lock: Some(etcd_lock),
+            _etcd_lock: etcd_lock,
         })
     }
 

@@ -63,6 +63,8 @@ pub(crate) struct Leftovers {
     /// The path of etcd's database, and whether an etcd has left one.
     database: PathBuf,
     has_database: bool,
+    /// Whether an etcd without `--wal-dir` would miss the WAL, whose locks otherwise keep it out.
+    has_distant_log: bool,
     /// The folder for received snapshots.
     snapshots: PathBuf,
     /// The last applied index. Received snapshots up to it are obsolete.
@@ -74,17 +76,18 @@ impl Leftovers {
         Self {
             database: paths.database(),
             has_database: paths.has_database(),
+            has_distant_log: paths.log != paths.folder.join(datadir::LOG),
             snapshots: paths.snapshot_folder(),
             applied,
         }
     }
 
     /// Renames etcd's database, so that no etcd starts on the stale state. Deletes received snapshots that are partial
-    /// or already installed. Returns the lock that keeps an etcd out while the member runs.
+    /// or already installed. Returns the lock that keeps an etcd out while the member runs, if that needs one.
     ///
     /// # Errors
     /// The disk fails.
-    pub fn retire_files(&self) -> anyhow::Result<File> {
+    pub fn retire_files(&self) -> anyhow::Result<Option<File>> {
         if self.has_database {
             rename_superseded(&self.database)?;
         }
@@ -92,7 +95,15 @@ impl Leftovers {
         received::remove_partial(&self.snapshots)
             .and_then(|()| received::delete_received_in(&self.snapshots, self.applied))
             .with_context(|| format!("could not clean {}", self.snapshots.display()))?;
-        database::lock_out_etcd(&self.database)
+        if self.has_distant_log {
+            return database::lock_out_etcd(&self.database).map(Some);
+        }
+        // A job that backs up etcd by copying this file must fail, and not copy an empty one.
+        if self.database.metadata().is_ok_and(|file| file.len() == 0) {
+            std::fs::remove_file(&self.database)
+                .with_context(|| format!("could not delete {}", self.database.display()))?;
+        }
+        Ok(None)
     }
 }
 

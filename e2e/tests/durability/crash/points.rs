@@ -230,7 +230,7 @@ async fn takeover_recovers_from_crash_at_any_step() {
         assert_eq!(hash(&server).await, expected_hash, "{failpoint}");
         // A completed takeover has renamed etcd's database.
         let snap = folder.path().join(&name).join("member/snap");
-        assert_eq!(snap.join("db").metadata().unwrap().len(), 0, "{failpoint}");
+        assert!(!snap.join("db").exists(), "{failpoint}");
         assert!(snap.join("db.superseded").exists(), "{failpoint}");
     }
 }

@@ -65,7 +65,7 @@ impl DataPaths {
         self.folder.join(SNAPSHOTS_FOLDER)
     }
 
-    /// The path of etcd's database. Cairn keeps an empty file there, see [`crate::database::lock_out_etcd`].
+    /// The path of etcd's database. With `--wal-dir`, Cairn keeps an empty file there, see [`crate::database::lock_out_etcd`].
     pub fn database(&self) -> PathBuf {
         self.snapshot_folder().join(DATABASE_FILE)
     }
