@@ -865,10 +865,11 @@ async fn same_requests_export_same_series() {
         let (name, _) = series.split_once('{').unwrap();
         let is_known_omission = MISSING.iter().any(|(prefix, _)| name.starts_with(prefix));
         // Skip the series that differ for known reasons. etcd attributes stream heartbeats to member 0, has a gRPC
-        // series for each status code, and has some series only after their first event.
+        // series for each status code, has some series only after their first event, and has a version of Go.
         !is_known_omission
             && !series.contains("From=\"0\"")
             && !name.starts_with("grpc_server_")
+            && name != "etcd_server_go_version"
             && !LAZY_FAMILIES.contains(&name)
     };
 
