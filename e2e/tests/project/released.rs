@@ -28,6 +28,10 @@ const USER: &str = "--user=root:secret";
 const CHEAP_LOGINS: &str = "--bcrypt-cost=4";
 /// The revision at which [`fill`] compacts.
 const COMPACTED: usize = 5;
+/// The first release with each format of a data directory, as `e2e/released/README.md` lists them.
+const FIRST_OF_A_FORMAT: [&str; 6] = [
+    "7c5cd4e", "37cc7ed", "4a1e75e", "990c965", "feefa46", "f946bc6",
+];
 
 fn folder_of(release: &str) -> PathBuf {
     root().join("e2e/released").join(release)
@@ -141,21 +145,32 @@ fn flags_and_metrics_of_last_release_are_offered() {
     }
 }
 
-/// The names of the folders in `e2e/released`.
-fn recorded_releases() -> BTreeSet<String> {
+/// The releases that the gate opens. Those between them store the same formats.
+fn releases_of_gate() -> Vec<&'static str> {
+    [&FIRST_OF_A_FORMAT[..], &[previous::newest().name()]].concat()
+}
+
+#[test]
+fn data_of_each_format_opens_whole() {
+    assert_data_opens_whole(&releases_of_gate());
+}
+
+#[test]
+#[ignore = "takes minutes: make full SHARD=releases"]
+fn data_of_other_releases_opens_whole() {
     let entries = fs::read_dir(root().join("e2e/released")).unwrap();
     let folders = entries
         .map(Result::unwrap)
         .filter(|entry| entry.path().is_dir());
-    let names = folders.map(|folder| folder.file_name().into_string().unwrap());
-    names.collect()
+    let names = Vec::from_iter(folders.map(|folder| folder.file_name().into_string().unwrap()));
+    let mut others = Vec::from_iter(names.iter().map(String::as_str));
+    others.retain(|name| !releases_of_gate().contains(name));
+    assert!(others.len() > 10, "{others:?}");
+    assert_data_opens_whole(&others);
 }
 
-#[test]
-fn data_of_each_release_opens_whole() {
-    let releases = recorded_releases();
-    assert!(releases.contains(previous::newest().name()), "{releases:?}");
-    for release in &releases {
+fn assert_data_opens_whole(releases: &[&str]) {
+    for release in releases {
         let members = read_recorded(release, "members.json");
         let members: Vec<Value> = serde_json::from_str(&members).unwrap();
         assert!(!members.is_empty(), "{release:?}");
