@@ -174,7 +174,9 @@ run: server ## Build the server, and start it on port 2379 with its data in defa
 	exec target/cairn
 
 # These link RocksDB, run other programs, or take minutes. The gate tests them.
-NOT_IN_CHECK := archiver cairn cli datadir e2e engine follower fuzz node operator sim standby
+NOT_IN_CHECK := archiver cairn cli datadir e2e engine follower fuzz node sim standby
+# Test programs of the other crates, beside the operator's two.
+CHECK_TESTS := audit limiter oidc schema
 SLOW_TESTS := generated_states any_state
 # The short run of the operator's model.
 MODEL_TESTS := model::walk::
@@ -190,7 +192,7 @@ check: needs ## Test the operator's rules and model, then check formats, wording
 	cargo fmt --all --check
 	.ci/words
 	cargo clippy $(CARGO_FLAGS) --exclude e2e --exclude fuzz --all-targets -- -D warnings
-	cargo test $(CARGO_FLAGS) $(NOT_IN_CHECK:%=--exclude %) --tests --quiet -- $(SLOW_TESTS:%=--skip %)
+	cargo test $(CARGO_FLAGS) $(NOT_IN_CHECK:%=--exclude %) --lib $(CHECK_TESTS:%=--test %) --quiet -- $(SLOW_TESTS:%=--skip %)
 
 # A test whose name has `generated_page` compares a page with its sources, and with CAIRN_WRITE writes the page.
 .PHONY: generate
