@@ -100,8 +100,8 @@ async fn members_with_nonstandard_certificates_form_cluster() {
     assert_no_peer_rejected(&servers);
 }
 
-/// The revocation list is also checked when a member dials a peer. Otherwise a leader would keep sending all writes to
-/// a member whose key was stolen.
+/// The revocation list is also checked when a member dials a peer, and for the connections that it has dialed before.
+/// Otherwise a leader would keep sending all writes to a member whose key was stolen.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revoked_member_is_not_dialed() {
     let pki = Pki::new();
@@ -131,7 +131,23 @@ async fn revoked_member_is_not_dialed() {
     for server in &servers[..2] {
         wait_for_log(server, "reloaded TLS files").await;
     }
-    // Connections that a and b have dialed stay open, so force new ones.
+    // Member c still runs, and falls behind.
+    let mut revoked_kv = KvClient::new(channel(&client, &urls[2]));
+    let local_read = RangeRequest {
+        key: "k".into(),
+        serializable: true,
+        ..RangeRequest::default()
+    };
+    retry_until_ok("the end of replication", async || {
+        let written = put(&client, &urls[0], "k").await;
+        let read = revoked_kv.range(local_read.clone()).await.unwrap();
+        match (written, read.into_inner().header.unwrap().revision) {
+            (Ok(written), received) if written > received + 10 => Ok(()),
+            revisions => Err(revisions),
+        }
+    })
+    .await;
+
     servers[2].kill();
     servers[2].relaunch();
     let rejected = "rejected connection on peer endpoint";
@@ -140,7 +156,8 @@ async fn revoked_member_is_not_dialed() {
     for server in &servers[..2] {
         retry_until_ok("both ways", async || {
             let log = server.log();
-            let lines = || log.lines().filter(|line| line.contains(revoked));
+            let is_of_handshake = |line: &&str| line.contains(revoked) && !line.contains("closing");
+            let lines = || log.lines().filter(is_of_handshake);
             let is_inbound_rejected = lines().any(|line| line.contains(rejected));
             let is_outbound_rejected = lines().any(|line| !line.contains(rejected));
             if is_inbound_rejected && is_outbound_rejected {

@@ -26,7 +26,7 @@ pub(crate) struct AlertRecorder {
 
 impl AlertRecorder {
     pub fn new(stream: Stream, last_alert: LastAlert) -> Self {
-        let last_alert = matches!(stream, Stream::Https(_)).then_some(last_alert);
+        let last_alert = (!stream.certificates().is_empty()).then_some(last_alert);
         Self { stream, last_alert }
     }
 

@@ -6,7 +6,6 @@ use anyhow::anyhow;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{Method, Request, StatusCode, client::conn::http1, header};
-use hyper_rustls::MaybeHttpsStream;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tower::BoxError;
@@ -55,14 +54,7 @@ impl Members {
     ) -> Result<Page, BoxError> {
         let dialer = self.dialer.clone();
         let stream = dialer.connect(member.uri.clone(), b"http/1.1").await?;
-        let certificate = match &stream {
-            MaybeHttpsStream::Https(stream) => {
-                let (_, session) = stream.inner().get_ref();
-                let chain = session.peer_certificates().unwrap_or_default();
-                chain.first().map(|certificate| certificate.to_vec())
-            }
-            MaybeHttpsStream::Http(_) => None,
-        };
+        let certificate = stream.certificates().first().map(|own| own.to_vec());
         let (mut sender, connection) = http1::handshake(stream).await?;
         let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
 

@@ -1,10 +1,13 @@
 //! Connections to members, over TCP or unix sockets, plain or secured as their URL says.
 //!
-//! Owns: the TLS handshake on a connection of `address`, with the certificates that `tls` has at that time.
+//! Owns: the TLS handshake on a connection of `address`, with the certificates that `tls` has at that time; and
+//! the end of a connection whose server `tls` no longer trusts.
 //!
 //! Must never know: what is sent on a connection.
 //!
 //! Start reading at [`Connector`].
+
+mod stream;
 
 use std::{
     error::Error,
@@ -18,13 +21,12 @@ use std::{
 use address::server_name;
 use http::Uri;
 use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
-use hyper_util::rt::TokioIo;
 use tls::{ServerName, Tls};
 use tokio::time::timeout;
 use tower_service::Service;
 
-/// A connection, with or without TLS.
-pub type Stream = MaybeHttpsStream<TokioIo<address::Stream>>;
+pub use crate::stream::Stream;
+
 type BoxError = Box<dyn Error + Send + Sync>;
 
 /// The error after [`Connector::handshake_timeout`].
@@ -58,7 +60,9 @@ impl Service<Uri> for Connector {
         if uri.scheme_str() != Some("https") {
             // Plain HTTP needs no CA bundle, and the machine may have none.
             let connecting = self.plain.call(uri);
-            return Box::pin(async move { Ok(MaybeHttpsStream::Http(connecting.await?)) });
+            return Box::pin(
+                async move { Ok(Stream::new(MaybeHttpsStream::Http(connecting.await?))) },
+            );
         }
 
         let Self {
@@ -68,16 +72,18 @@ impl Service<Uri> for Connector {
             handshake_timeout,
         } = self.clone();
         Box::pin(async move {
+            let trust = tls.watch_server_trust();
             let mut config = tls.client_config()?;
             if let Some(protocol) = protocol {
                 Arc::make_mut(&mut config).alpn_protocols = vec![protocol.to_vec()];
             }
             let resolve_name = |uri: &Uri| ServerName::try_from(server_name(uri));
+            let host = resolve_name(&uri)?;
             let force_https = true;
             let connecting =
                 HttpsConnector::new(plain, config, force_https, Arc::new(resolve_name)).call(uri);
             match timeout(handshake_timeout, tls::with_go_errors(connecting)).await {
-                Ok(connected) => connected,
+                Ok(connected) => Ok(Stream::new(connected?).end_with_trust(trust, host)),
                 Err(_) => Err(HandshakeTimeout.into()),
             }
         })

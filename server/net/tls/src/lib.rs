@@ -39,10 +39,10 @@ pub use error::Error;
 pub use go_errors::with_go_errors;
 pub use handshake::{Acceptor, Reason, Rejected};
 pub use memory::{check, check_client, client_config};
-pub use recheck::TrustWatch;
+pub use recheck::{ServerTrustWatch, TrustWatch};
 pub use reload::{Tls, TlsState};
 pub use rustls::ClientConfig;
-pub use rustls_pki_types::ServerName;
+pub use rustls_pki_types::{CertificateDer, ServerName};
 #[cfg(unix)]
 pub use self_signed::self_signed_pair;
 pub use suites::Version;

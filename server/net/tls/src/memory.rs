@@ -56,7 +56,8 @@ pub fn client_config(
     let provider = suites::provider(&options)?;
     let (anchors, identity) = parse_pem_inputs(ca_bundle, certificate, key, &provider)?;
     let crls = None;
-    reload::build_client_config(&options, &provider, Some(anchors), crls, Some(&identity))
+    let verifier = reload::build_server_verifier(&options, &provider, Some(anchors), crls);
+    reload::build_client_config(&options, &provider, verifier, Some(&identity))
 }
 
 /// Checks that a client that trusts `ca_bundle` would now accept `certificate` from the server `host`, and that `key`

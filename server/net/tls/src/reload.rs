@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::{
-    Error, Options, TrustWatch,
+    Error, Options, ServerTrustWatch, TrustWatch,
     files::{self, Anchors, Digest256, Identity, RevocationLists, Source, digest},
     suites,
     trust::{ClientVerifier, ServerVerifier},
@@ -38,6 +38,8 @@ pub struct Tls {
     configs: ArcSwap<Configs>,
     /// The verifier in `configs`, for the connections that are open.
     verifier: watch::Sender<Option<Arc<ClientVerifier>>>,
+    /// The same for outgoing connections; `None` until the first reload.
+    server_verifier: watch::Sender<Option<Arc<ServerVerifier>>>,
     /// The state for metrics. It is kept outside of `files_in_use`, because that stays locked while files are read.
     state: ArcSwap<TlsState>,
 }
@@ -50,6 +52,8 @@ struct Configs {
     verifier: Option<Arc<ClientVerifier>>,
     /// `None` until the first outgoing connection if no CA bundle is configured: the system's CAs are loaded lazily.
     client: Option<Arc<ClientConfig>>,
+    /// The part of `client` that verifies servers.
+    server_verifier: Option<Arc<ServerVerifier>>,
 }
 
 /// The parsed files.
@@ -153,6 +157,7 @@ impl Tls {
             provider,
             files_in_use: Mutex::new(files_in_use),
             verifier: watch::Sender::new(configs.verifier.clone()),
+            server_verifier: watch::Sender::new(None),
             configs: ArcSwap::from_pointee(configs),
             state: ArcSwap::from_pointee(state),
         }))
@@ -165,6 +170,11 @@ impl Tls {
 
     pub(crate) fn watch_trust(&self) -> Option<TrustWatch> {
         TrustWatch::new(self.verifier.subscribe())
+    }
+
+    /// Begins to watch the trust in the server of the next outgoing connection.
+    pub fn watch_server_trust(&self) -> ServerTrustWatch {
+        ServerTrustWatch(self.server_verifier.subscribe())
     }
 
     /// The configuration for outgoing connections.
@@ -217,8 +227,10 @@ impl Tls {
     fn install_reloaded(&self, files_in_use: &mut LoadedFiles, configs: Configs) {
         // In this order, a handshake that still has the old configuration has subscribed before the new verifier.
         let verifier = configs.verifier.clone();
+        let server_verifier = configs.server_verifier.clone();
         self.configs.store(Arc::new(configs));
         self.verifier.send_replace(verifier);
+        self.server_verifier.send_replace(server_verifier);
         files_in_use.reloads += 1;
         let state = files_in_use.status(self.name);
         info!(
@@ -349,6 +361,7 @@ impl LoadedFiles {
                 server,
                 verifier,
                 client: None,
+                server_verifier: None,
             });
         };
         let identity = self
@@ -356,11 +369,14 @@ impl LoadedFiles {
             .as_ref()
             .or(self.server_identity.as_ref())
             .map(|group| group.parsed.as_ref());
-        let client = build_client_config(options, provider, anchors, self.crls(), identity)?;
+        let server_verifier = build_server_verifier(options, provider, anchors, self.crls());
+        let client =
+            build_client_config(options, provider, Arc::clone(&server_verifier), identity)?;
         Ok(Configs {
             server,
             verifier,
             client: Some(client),
+            server_verifier: Some(server_verifier),
         })
     }
 
@@ -411,27 +427,35 @@ impl LoadedFiles {
     }
 }
 
-/// A client configuration that presents this identity and trusts these anchors, except for revoked certificates.
-/// `anchors` is `None` only with `insecure_skip_verify`, and any certificate is then trusted.
-pub(crate) fn build_client_config(
+/// A verifier that trusts these anchors, except for revoked certificates. `anchors` is `None` only with
+/// `insecure_skip_verify`, and any certificate is then trusted.
+pub(crate) fn build_server_verifier(
     options: &Options,
-    provider: &Arc<CryptoProvider>,
+    provider: &CryptoProvider,
     anchors: Option<Arc<Anchors>>,
     revoked: Option<Arc<RevocationLists>>,
-    identity: Option<&Identity>,
-) -> Result<Arc<ClientConfig>, Error> {
-    let verifier = ServerVerifier {
+) -> Arc<ServerVerifier> {
+    Arc::new(ServerVerifier {
         anchors,
         expected_name: options.expected_name.clone(),
         revoked,
         allowed: options.allowed.clone(),
         algorithms: provider.signature_verification_algorithms,
-    };
+    })
+}
+
+/// A client configuration that presents this identity.
+pub(crate) fn build_client_config(
+    options: &Options,
+    provider: &Arc<CryptoProvider>,
+    verifier: Arc<ServerVerifier>,
+    identity: Option<&Identity>,
+) -> Result<Arc<ClientConfig>, Error> {
     let builder = ClientConfig::builder_with_provider(Arc::clone(provider))
         .with_protocol_versions(&suites::versions(options))
         .map_err(|error| Error::Settings(error.to_string()))?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier));
+        .with_custom_certificate_verifier(verifier);
     let mut config = match identity {
         Some(identity) => {
             let resolver = SingleCertAndKey::from(Arc::clone(&identity.key));
