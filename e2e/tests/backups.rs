@@ -15,6 +15,7 @@ mod keys;
 mod newest;
 mod owner;
 mod proof;
+mod recovery;
 mod sites;
 mod stores;
 

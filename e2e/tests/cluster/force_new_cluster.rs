@@ -9,13 +9,13 @@ use std::{
 use e2e::{
     Kind, Member, Server,
     client::{
-        add_voter, channel, eventually, get, ids, leader, put, short_log_flags,
+        add_voter, channel, eventually, get, ids, leader, put, short_log_flags, status,
         wait_for_equal_hashes,
     },
 };
 use proto::etcdserverpb::{
-    self, MemberListRequest, PutRequest, StatusRequest, cluster_client::ClusterClient,
-    kv_client::KvClient, maintenance_client::MaintenanceClient,
+    self, MemberListRequest, PutRequest, RangeRequest, StatusRequest,
+    cluster_client::ClusterClient, kv_client::KvClient, maintenance_client::MaintenanceClient,
 };
 use tokio::time::timeout;
 use wal::{Options, OsVfs, Wal};
@@ -53,6 +53,7 @@ async fn force_new_cluster(old_kind: Kind, new_kind: Kind, flags: &[String]) {
     // committed.
     put(servers[0].url(), "barrier", "1").await;
     wait_for_equal_hashes(&[servers[0].url(), servers[1].url()]).await;
+    let old_revision = status(servers[0].url()).await.header.unwrap().revision;
     drop(servers);
 
     // Force a new cluster from member a. It must keep its ID, its peer URLs and all keys.
@@ -77,6 +78,16 @@ async fn force_new_cluster(old_kind: Kind, new_kind: Kind, flags: &[String]) {
         let found = get(server.url(), &format!("k{n}"), LINEARIZABLE).await;
         assert_eq!(found.as_deref(), Some(value.as_str()));
     }
+    // The flag neither raises the revision nor compacts, unlike the operator's bootstrap record.
+    let first_write = RangeRequest {
+        key: "k0".into(),
+        revision: 2,
+        ..RangeRequest::default()
+    };
+    let read = KvClient::new(channel(server.url()))
+        .range(first_write)
+        .await;
+    assert!(read.unwrap().into_inner().header.unwrap().revision <= old_revision);
     put(server.url(), "alone", "1").await;
 
     // The member restarts with `FORCE_FLAG` still set, as under a service manager, and then without it.

@@ -9,13 +9,15 @@ use std::{
 
 use e2e::{
     Kind, Member, Process,
-    client::{channel, eventually, get, put, status},
+    client::{
+        add_voter, channel, eventually, get, put, remove_member, status, wait_for_equal_hashes,
+    },
     free_port,
     powerfs::PowerFs,
-    process::{contents, page, wait_for_page},
+    process::{contents, copy, page, wait_for_page},
 };
 use proto::etcdserverpb::{
-    MemberAddRequest, MemberAddResponse, MemberRemoveRequest, PutRequest,
+    MemberAddRequest, MemberAddResponse, MemberRemoveRequest, PutRequest, RangeRequest,
     cluster_client::ClusterClient, kv_client::KvClient,
 };
 use serde_json::{Value, json};
@@ -612,6 +614,16 @@ async fn force_new_record_takes_effect_once() {
         status(&pod.url()).await.header.unwrap().cluster_id,
         cluster_id
     );
+    // Clients of the old cluster see no revision twice, and cannot continue at an old one.
+    let revision = async |pod: &Pod| status(&pod.url()).await.header.unwrap().revision;
+    assert_eq!(revision(&pod).await, 1_000_000_002);
+    let old_read = RangeRequest {
+        key: "k".into(),
+        revision: 3,
+        ..RangeRequest::default()
+    };
+    let read = KvClient::new(channel(&pod.url())).range(old_read).await;
+    assert!(read.unwrap_err().message().contains("compacted"));
     assert_eq!(pod.identity()["lastRecordID"], "r2");
     assert!(pod.identity()["forcing"].is_null());
     put(&pod.url(), "k", "later").await;
@@ -627,12 +639,65 @@ async fn force_new_record_takes_effect_once() {
             get(&pod.url(), "k", SERIALIZABLE).await.as_deref(),
             Some("later")
         );
+        assert_eq!(revision(&pod).await, 1_000_000_003);
         process.kill();
     }
 
     // A member without data cannot force a new cluster.
     fs::remove_dir_all(pod.data().join("member")).unwrap();
     pod.assert_refuses(EXIT_DATA_LOST, "DataLost", "the record says 'force-new'");
+}
+
+/// The volume of a removed member may be the last copy of the data.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn force_new_record_revives_removed_member() {
+    let folder = tempfile::tempdir().unwrap();
+    // A removal would otherwise wait until the members have been connected for five seconds.
+    let flags = vec!["--strict-reconfig-check=false".to_owned()];
+    let mut pod = Pod::new("db-0");
+    pod.flags.clone_from(&flags);
+    pod.mount_record_to_bootstrap("r1");
+    let mut process = pod.start_until_ready();
+    let own = Member::new(Kind::Cairn, pod.name).with_peer_url(&pod.peer_url());
+    let other = Member::new(Kind::Cairn, "db-1").with_flags(flags);
+    let (_, other_server) = add_voter(&pod.url(), &other, &[&own, &other], folder.path()).await;
+    put(&pod.url(), "k", "v").await;
+    let own_id = status(&pod.url()).await.header.unwrap().member_id;
+
+    // One disk is from before the removal, and the other has applied it.
+    process.kill();
+    let [unaware, aware] = ["unaware", "aware"].map(|name| pod.path(name));
+    copy(&pod.data(), &unaware);
+    let mut process = pod.start_until_ready();
+    remove_member(&pod.url(), own_id).await;
+    assert_eq!(process.wait_for_exit().code(), Some(EXIT_MEMBER_REMOVED));
+    fs::rename(pod.data(), &aware).unwrap();
+
+    for (disk, joiner_kind) in [(unaware, Kind::Cairn), (aware, Kind::Etcd)] {
+        fs::rename(&disk, pod.data()).unwrap();
+        pod.mount_record(&pod.record("r2", "run", None, &[]).to_string());
+        let exit = pod.start().wait_for_exit();
+        assert_eq!(exit.code(), Some(EXIT_MEMBER_REMOVED), "{disk:?}");
+
+        pod.mount_record(&pod.record("r3", "force-new", None, &[]).to_string());
+        pod.start_until_ready().kill();
+        let mut process = pod.start_until_ready();
+        assert_eq!(
+            get(&pod.url(), "k", LINEARIZABLE).await.as_deref(),
+            Some("v")
+        );
+
+        // A new member gets the raised revision, which no entry has.
+        let joiner = Member::new(joiner_kind, &format!("{joiner_kind:?}"));
+        let (_, joined) = add_voter(&pod.url(), &joiner, &[&own, &joiner], folder.path()).await;
+        put(joined.url(), "k", "later").await;
+        wait_for_equal_hashes(&[&pod.url(), joined.url()]).await;
+        let revision = status(joined.url()).await.header.unwrap().revision;
+        assert_eq!(revision, 1_000_000_003, "{disk:?}");
+        process.kill();
+        fs::remove_dir_all(pod.data()).unwrap();
+    }
+    drop(other_server);
 }
 
 /// Creates what a crash before the first entry leaves: the identity file, and a log that holds only its metadata.

@@ -1,4 +1,5 @@
-//! `--force-new-cluster`: turns a surviving member into a cluster of one, as etcd does.
+//! `--force-new-cluster`: turns a surviving member into a cluster of one, as etcd does. The operator has a way of its
+//! own, in `recovery.rs`.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +11,7 @@ use tracing::{info, warn};
 use wal::{OsVfs, Reader, Wal};
 
 /// Bytes of entries that are read at once.
-const READ_BYTES: usize = 8 << 20;
+pub(crate) const READ_BYTES: usize = 8 << 20;
 /// The request ID of a membership change for which no client waits.
 const NO_REQUEST_ID: u64 = 0;
 
@@ -26,9 +27,14 @@ pub(crate) struct LocalState<'a> {
     pub applied: u64,
     /// Term and commit index from the WAL.
     pub hard_state: HardState,
-    /// Whether uncommitted entries are kept, as they are under the operator. The last acknowledged writes are often in
-    /// the WAL but not yet known to be committed. etcd's `--force-new-cluster` discards them.
-    pub keeps_uncommitted: bool,
+}
+
+impl LocalState<'_> {
+    /// The last entry that is known to be committed.
+    pub fn last_committed(&self) -> u64 {
+        // The WAL's commit index is written without a sync, so it may be behind. Every applied entry was committed too.
+        self.hard_state.commit().max(self.applied)
+    }
 }
 
 /// The member cannot form a cluster by itself. Its WAL is unchanged.
@@ -36,8 +42,8 @@ pub(crate) struct LocalState<'a> {
 #[error("--force-new-cluster: {0}")]
 pub(crate) struct CannotForce(&'static str);
 
-/// Makes this member the only one. Entries not known to be committed are discarded, unless
-/// [`LocalState::keeps_uncommitted`] is set. New entries, marked as committed, then remove the other members.
+/// Makes this member the only one. Entries not known to be committed are discarded. New entries, marked as
+/// committed, then remove the other members.
 ///
 /// Both steps are one WAL write. If a crash tears it, the part that remains is uncommitted, and the next start with
 /// `--force-new-cluster` repeats the write.
@@ -51,34 +57,17 @@ pub(crate) fn rewrite_wal_as_only_member(
     wal: &mut Wal<OsVfs>,
     local: &LocalState<'_>,
 ) -> anyhow::Result<bool> {
-    // The WAL's commit index is written without a sync, so it may be behind. Every applied entry was committed too.
-    let last_known_committed = local.hard_state.commit().max(local.applied);
-    let commit = if local.keeps_uncommitted {
-        wal.last_index()
-    } else {
-        last_known_committed
-    };
-
+    let commit = local.last_committed();
     let members = members_at(&wal.reader(), local, commit)?;
     let own_id = local.own.id;
-    let refusal = if local.is_removed || members.removed.contains(&own_id) {
-        Some(
+    if local.is_removed || members.removed.contains(&own_id) {
+        return Err(CannotForce(
             "this member was removed from its cluster, and an ID never comes back. Force a member \
              that was not, or restore a snapshot with 'etcdutl snapshot restore'",
         )
-    } else if commit == 0 || members.all.is_empty() {
-        Some("this member has received nothing of its cluster yet; force one that has data")
-    } else if members.learners.contains(&own_id) {
-        Some(
-            "this member is a learner and has no vote; force a voter, or restore a snapshot with \
-             'etcdutl snapshot restore'",
-        )
-    } else {
-        None
-    };
-    if let Some(reason) = refusal {
-        return Err(CannotForce(reason).into());
+        .into());
     }
+    members.check_can_continue(own_id, commit)?;
 
     let mut changes = Vec::new();
     // Add this member first: there must be a voter at each step.
@@ -101,12 +90,10 @@ pub(crate) fn rewrite_wal_as_only_member(
 
     let discarded = wal.last_index().saturating_sub(commit);
     if entries.is_empty() {
-        if wal.last_index() == last_known_committed {
+        if wal.last_index() == commit {
             return Ok(false);
         }
-        // This member is already the only one, but its log has an uncommitted tail. An empty entry overwrites the tail
-        // or, with `keeps_uncommitted`, commits it. The tail may hold member removals from an earlier attempt that
-        // crashed, and raft could commit those only with the votes of members that no longer run.
+        // This member is already the only one, but its log has an uncommitted tail. An empty entry overwrites it.
         entries.push(Entry {
             r#type: Some(EntryType::EntryNormal as i32),
             term: Some(term),
@@ -147,7 +134,7 @@ fn format_other_ids(all: &BTreeSet<u64>, own_id: u64) -> String {
 }
 
 /// The membership at one index of the log, as member IDs.
-struct MemberIds {
+pub(crate) struct MemberIds {
     all: BTreeSet<u64>,
     learners: BTreeSet<u64>,
     /// Members that unapplied entries remove. They are not in `all`.
@@ -155,7 +142,7 @@ struct MemberIds {
 }
 
 /// The membership at index `commit`: the applied one, with the changes of the later entries.
-fn members_at(
+pub(crate) fn members_at(
     reader: &Reader<OsVfs>,
     local: &LocalState<'_>,
     commit: u64,
@@ -194,6 +181,22 @@ fn members_at(
 }
 
 impl MemberIds {
+    /// Refuses a member without data, and a learner. `last_index` is the last entry that the member keeps.
+    pub fn check_can_continue(&self, own_id: u64, last_index: u64) -> Result<(), CannotForce> {
+        if last_index == 0 || self.all.is_empty() {
+            Err(CannotForce(
+                "this member has received nothing of its cluster yet; force one that has data",
+            ))
+        } else if self.learners.contains(&own_id) {
+            Err(CannotForce(
+                "this member is a learner and has no vote; force a voter, or restore a snapshot with \
+                 'etcdutl snapshot restore'",
+            ))
+        } else {
+            Ok(())
+        }
+    }
+
     fn apply_change(&mut self, change: &ConfChange) {
         let id = change.node_id();
         match change.r#type() {
@@ -284,7 +287,6 @@ mod tests {
                 vote: Some(2),
                 commit: Some(3),
             },
-            keeps_uncommitted: false,
         }
     }
 
@@ -318,47 +320,6 @@ mod tests {
             ..state_applied_up_to(&no_members, 0)
         };
         assert!(!rewrite_wal_as_only_member(&mut wal, &again).unwrap());
-    }
-
-    #[test]
-    fn operator_keeps_uncommitted_entries() {
-        let folder = tempfile::tempdir().unwrap();
-        let (_, mut wal) = create_wal(&folder.path().join("wal"));
-        let no_members = ConfState::default();
-        let local = LocalState {
-            keeps_uncommitted: true,
-            ..state_applied_up_to(&no_members, 0)
-        };
-        assert!(rewrite_wal_as_only_member(&mut wal, &local).unwrap());
-        // The uncommitted entry 4 is kept and adds member 4. Entries 5 to 7 remove the three other members.
-        assert_eq!(wal.last_index(), 7);
-        assert_eq!(member_ids_at(&wal, 4), [1, 2, 3, 4]);
-        assert_eq!(member_ids_at(&wal, 7), [OWN_ID]);
-    }
-
-    /// A power cut may tear the write between its entries and its hard state.
-    #[test]
-    fn retry_commits_removals_of_torn_write() {
-        let folder = tempfile::tempdir().unwrap();
-        let dir = folder.path().join("wal");
-        let (vfs, mut wal) = create_wal(&dir);
-        // The torn write left the entries 5 to 7, which remove the members 2 to 4, but no new commit index.
-        let removals: Vec<Entry> = (5..)
-            .zip(2..=4)
-            .map(|(index, id)| conf_change_entry(index, 2, &members::remove(NO_REQUEST_ID, id)))
-            .collect();
-        wal.append(&removals, None, true).unwrap();
-        let no_members = ConfState::default();
-        let torn = LocalState {
-            keeps_uncommitted: true,
-            ..state_applied_up_to(&no_members, 0)
-        };
-        assert!(rewrite_wal_as_only_member(&mut wal, &torn).unwrap());
-        drop(wal);
-        let (wal, recovered) = Wal::open(vfs, &dir, 0, Options::default()).unwrap();
-        // The retry has appended the empty entry 8, which commits the removals.
-        assert_eq!((wal.last_index(), recovered.hard_state.commit()), (8, 8));
-        assert_eq!(member_ids_at(&wal, 8), [OWN_ID]);
     }
 
     /// The applied index may be ahead of the WAL's commit index, which has no sync of its own.
@@ -429,17 +390,14 @@ mod tests {
         };
         assert_refused(removed, "was removed");
 
-        // A member is also refused if its removal is in the WAL but not yet applied.
+        // A member is also refused if its removal is committed but not yet applied.
         let request_id = 7;
         let (index, term, sync) = (4, 2, true);
         let entry = conf_change_entry(index, term, &members::remove(request_id, OWN_ID));
         wal.append(&[entry], None, sync).unwrap();
-        let no_members = ConfState::default();
-        let keeping_uncommitted = LocalState {
-            keeps_uncommitted: true,
-            ..state_applied_up_to(&no_members, 0)
-        };
-        let error = rewrite_wal_as_only_member(&mut wal, &keeping_uncommitted)
+        let mut committed = state_applied_up_to(&no_members, 0);
+        committed.hard_state.commit = Some(index);
+        let error = rewrite_wal_as_only_member(&mut wal, &committed)
             .unwrap_err()
             .to_string();
         assert!(error.contains("was removed"), "{error}");

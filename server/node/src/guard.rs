@@ -8,8 +8,9 @@
 //! After a crash before step 2 the member starts over, with nothing lost. After a crash between 2 and 3 it has data,
 //! possibly an empty WAL, and starts without a record. If the disk is lost after 3, the mark prevents a new bootstrap.
 //!
-//! For `force-new`, the member first notes in the identity file that it forces, then changes its WAL. It notes
-//! completion before it serves any request. Forcing twice would lose the writes in between.
+//! For `force-new`, the member first notes in the identity file that it forces, then changes its data
+//! (`recovery.rs`). It notes completion before it serves any request. Forcing twice would remove the members that have
+//! joined since.
 
 use std::{
     fs,
@@ -302,7 +303,7 @@ impl AdmittedMember {
         Ok(())
     }
 
-    /// Handles a failed start. If a new cluster could not be forced, the WAL is unchanged, so the recorded intent to
+    /// Handles a failed start. If a new cluster could not be forced, the data is unchanged, so the recorded intent to
     /// force one is cleared.
     fn handle_failed_start(mut self, error: anyhow::Error) -> anyhow::Error {
         match error.downcast::<CannotForce>() {

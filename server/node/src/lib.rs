@@ -53,6 +53,7 @@ mod probes;
 mod raft;
 mod reads;
 mod reclaim;
+mod recovery;
 mod replies;
 mod revocations;
 mod run;

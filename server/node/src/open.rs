@@ -28,6 +28,7 @@ use wal::{Metadata, OsVfs, SnapshotMark, Vfs, Wal};
 use super::{
     bootstrap::InitialCluster,
     force_new_cluster::{self, LocalState},
+    recovery::Recovery,
     takeover,
 };
 
@@ -40,6 +41,9 @@ const REPLACE_ADVICE: &str = "Put the data back as it was, or remove this member
 const ANY_SNAPSHOT_INDEX: u64 = u64::MAX;
 /// The term of the bootstrap entries.
 pub(super) const BOOTSTRAP_TERM: u64 = 1;
+
+/// A WAL, and what it held when it was opened.
+type OpenLog = (Wal<OsVfs>, wal::Recovered);
 
 /// The opened contents of a data directory.
 pub(crate) struct MemberData {
@@ -188,29 +192,25 @@ pub(crate) async fn open(
         &recovered,
     )?);
     datadir::complete_state(&engine, options, |index| wal.reader().term(index))?;
-    let machine = Machine::open(Arc::clone(&engine), options)?;
-    let applied = machine.published().applied.index;
+    let mut machine = Machine::open(Arc::clone(&engine), options)?;
     let etcd_applied = etcd_db.as_ref().map(|etcd_db| etcd_db.applied.index);
-    let (mut wal, mut recovered) = align_log_with_state(
-        config,
-        &vfs,
-        &paths,
-        &machine,
+    let recovery = Recovery::find(config)?;
+    let unlogged = [
         etcd_applied,
-        (wal, recovered),
-    )?;
-    takeover::check_imported_members(&paths, &wal, recovered.start.mark, &machine.published())?;
+        recovery.as_ref().and_then(Recovery::planned_index),
+    ];
+    let mut log = align_log_with_state(config, &vfs, &machine, &unlogged, (wal, recovered))?;
+    takeover::check_imported_members(&paths, &log.0, log.1.start.mark, &machine.published())?;
 
-    // `--force-new-cluster` has no effect on a cluster that was bootstrapped in this very start.
+    // Forcing has no effect on a cluster that was bootstrapped in this very start.
     let mut ignore_peers_until_index = 0;
     if config.force_new_cluster && initial_cluster.is_none() {
-        if remove_other_members(config, metadata.node_id, &machine, &mut wal, &recovered)? {
-            drop(wal);
-            (wal, recovered) = open_log(config, &vfs, &paths.log, applied)?;
-        }
-        ignore_peers_until_index = recovered.hard_state.commit();
+        (machine, log) = continue_alone(config, &vfs, recovery, (&engine, options), machine, log)?;
+        ignore_peers_until_index = log.1.hard_state.commit();
     }
 
+    let (wal, recovered) = log;
+    let applied = machine.published().applied.index;
     let boot = read_boot_state(&wal, &machine, recovered, applied)?;
     let published = machine.published();
     check_has_members(&paths, applied, &published.members)?;
@@ -253,30 +253,41 @@ fn check_has_members(paths: &DataPaths, applied: u64, members: &Members) -> anyh
     Ok(())
 }
 
-/// Executes `--force-new-cluster`. Returns whether the WAL changed, and must be reopened.
-fn remove_other_members(
+/// Executes a `force-new` bootstrap record, or else `--force-new-cluster`.
+fn continue_alone(
     config: &Config,
-    member_id: u64,
-    machine: &Machine<RocksEngine>,
-    wal: &mut Wal<OsVfs>,
-    recovered: &wal::Recovered,
-) -> anyhow::Result<bool> {
-    let published = machine.published();
+    vfs: &Arc<OsVfs>,
+    recovery: Option<Recovery>,
+    (engine, options): (&Arc<RocksEngine>, state::Options),
+    machine: Machine<RocksEngine>,
+    (mut wal, mut recovered): OpenLog,
+) -> anyhow::Result<(Machine<RocksEngine>, OpenLog)> {
+    let paths = DataPaths::of(config);
     let last_term = wal.reader().term(wal.last_index()).unwrap_or_default();
     let local = LocalState {
         own: Member {
-            id: member_id,
+            id: options.member_id,
             peer_urls: config.advertise_peer.clone(),
             ..Member::default()
         },
-        is_removed: published.members.is_removed(member_id),
+        is_removed: machine.published().members.is_removed(options.member_id),
         conf_state: &machine.conf_state(),
-        applied: published.applied.index,
+        applied: machine.published().applied.index,
         hard_state: raise_to_log_term(recovered.hard_state, last_term),
-        // Only a member under the operator has a guard.
-        keeps_uncommitted: config.guard.is_some(),
     };
-    force_new_cluster::rewrite_wal_as_only_member(wal, &local)
+
+    let Some(mut recovery) = recovery else {
+        if force_new_cluster::rewrite_wal_as_only_member(&mut wal, &local)? {
+            drop(wal);
+            (wal, recovered) = open_log(config, vfs, &paths.log, local.applied)?;
+        }
+        return Ok((machine, (wal, recovered)));
+    };
+    recovery.change_state(&paths, (engine, machine), &wal, &local)?;
+    let machine = Machine::open(Arc::clone(engine), options)?;
+    let unlogged = [recovery.planned_index()];
+    let log = align_log_with_state(config, vfs, &machine, &unlogged, (wal, recovered))?;
+    Ok((machine, log))
 }
 
 /// The members to connect to at the start: those in the state, or the initial ones while the state has none.
@@ -308,15 +319,15 @@ async fn find_peers(
 }
 
 /// Ensures that the WAL has no gap after the last applied entry, and reopens it if needed. The WAL passed in was opened
-/// at its newest snapshot record. `etcd_applied` is the last entry in the database that etcd left.
+/// at its newest snapshot record. `unlogged` has the indexes at which the state may be ahead of the WAL.
 fn align_log_with_state(
     config: &Config,
     vfs: &Arc<OsVfs>,
-    paths: &DataPaths,
     machine: &Machine<RocksEngine>,
-    etcd_applied: Option<u64>,
-    (mut wal, mut recovered): (Wal<OsVfs>, wal::Recovered),
-) -> anyhow::Result<(Wal<OsVfs>, wal::Recovered)> {
+    unlogged: &[Option<u64>],
+    (mut wal, mut recovered): OpenLog,
+) -> anyhow::Result<OpenLog> {
+    let paths = &DataPaths::of(config);
     let log = &paths.log;
     let applied = machine.published().applied.index;
     if applied < recovered.start.mark.index {
@@ -331,8 +342,8 @@ fn align_log_with_state(
         })?;
     }
 
-    // etcd crashed after it had applied entries that its WAL did not have yet.
-    if applied > wal.last_index() && etcd_applied == Some(applied) {
+    // etcd crashed after it had applied entries that its WAL did not have yet, or a recovery has changed the state.
+    if applied > wal.last_index() && unlogged.contains(&Some(applied)) {
         restart_wal_at_applied_index(&mut wal, paths, machine, recovered.hard_state)?;
         drop(wal);
         (wal, recovered) = open_log(config, vfs, log, applied)?;
@@ -351,7 +362,7 @@ fn align_log_with_state(
     Ok((wal, recovered))
 }
 
-/// Restarts the WAL at the applied index, when etcd's database is ahead of it. A received snapshot has the same effect.
+/// Restarts the WAL at the applied index, when the state is ahead of it. A received snapshot has the same effect.
 ///
 /// etcd applies committed entries while it writes them to its WAL, so a crash can leave them only in its database. It
 /// has acknowledged neither those entries nor later ones to its peers. If this start fails, etcd can still use the
@@ -367,11 +378,12 @@ fn restart_wal_at_applied_index(
     warn!(
         applied = index,
         "last-index" = wal.last_index(),
-        "etcd stopped before its log had all applied entries; restarting the log after the applied index"
+        "the state is ahead of the log; restarting the log after the applied index"
     );
 
     let mark = SnapshotMark { index, term };
     // Write the .snap file first. etcd needs one for each snapshot record in the WAL, but tolerates an extra file.
+    create_private_folder(&paths.snapshot_folder())?;
     datadir::write_snap(&published, &paths.snapshot_folder())?;
     sync_folder(&paths.snapshot_folder())?;
     let hard_state = raise_to_log_term(hard_state, term);
@@ -621,7 +633,7 @@ fn open_log(
     vfs: &Arc<OsVfs>,
     log: &Path,
     max_snapshot_index: u64,
-) -> anyhow::Result<(Wal<OsVfs>, wal::Recovered)> {
+) -> anyhow::Result<OpenLog> {
     Wal::open(
         Arc::clone(vfs),
         log,

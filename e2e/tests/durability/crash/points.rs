@@ -113,6 +113,9 @@ const FORCE_NEW_CLUSTER_FAILPOINTS: &[&str] = &[
     "guardBeforeMark=panic",
     "guardBeforeRename=1*off->panic",
     "guardBeforeDirSync=1*off->panic",
+    "raftBeforeWALSaveSnaphot=panic",
+    "walBeforeSegmentRename=panic",
+    "guardBeforeRename=2*off->panic",
 ];
 /// Failpoints in a compaction of more than one batch.
 const COMPACTION_FAILPOINTS: &[&str] = &[
@@ -411,6 +414,9 @@ async fn forced_new_cluster_recovers_from_crash() {
         process.wait_for(READY);
         let found = get(&url, "k", false).await;
         assert_eq!(found.as_deref(), Some("v"), "{failpoint}");
+        // The revision was 2, and has risen exactly once.
+        let revision = e2e::client::status(&url).await.header.unwrap().revision;
+        assert_eq!(revision, 1_000_000_002, "{failpoint}");
         put(&url, "k", "later").await;
     }
 }

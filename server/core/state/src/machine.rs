@@ -466,7 +466,7 @@ fn limit_puts(entries: &[Entry]) -> (&[Entry], Vec<&[u8]>) {
 }
 
 /// Loads everything except leases from the rows.
-fn load_published<S: Read>(view: View<S>) -> Result<Published<S>, Fatal> {
+pub(crate) fn load_published<S: Read>(view: View<S>) -> Result<Published<S>, Fatal> {
     let snapshot = view.snapshot();
     let members = all_rows(snapshot, Family::Members)?.into_iter();
     let removed_keys = all_rows(snapshot, Family::MembersRemoved)?.into_iter();
