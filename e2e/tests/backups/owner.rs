@@ -3,7 +3,10 @@
 use contract::backup::{WRITER_VARIABLE, Writer};
 use e2e::process::wait_for_page;
 
-use super::{stores::start_archiver_with_status_port, *};
+use super::{
+    stores::{Action, Proxy, start_archiver_with_status_port},
+    *,
+};
 
 fn write_as(store: &mut Store, name: &str, takes_over: Option<&str>) {
     let writer = Writer {
@@ -42,4 +45,32 @@ fn copy_reads_the_archive_but_writes_only_after_a_takeover() {
     wait_until("the former owner's exit", || {
         archiver.0.try_wait().unwrap().is_some()
     });
+}
+
+#[test]
+fn store_that_denies_reads_of_missing_objects_is_asked_by_a_listing() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut store = Store::s3(folder.path(), &[]);
+    let proxy = Proxy::start_for(&mut store, |_, _| Action::DenyIfMissing);
+    let (server, _) = start_single(Kind::Cairn, folder.path(), &[]);
+    write_as(&mut store, "prod/db", None);
+    store.run_expecting_success(&["check"]);
+    store.take_base(&server);
+    store.run_expecting_success(&["verify"]);
+    // The printed policy allows no other listing.
+    let heads = proxy.take_heads();
+    for listing in heads.iter().filter(|head| head.contains("list-type")) {
+        assert!(listing.contains("prefix=clusters%2Fa%2F"), "{listing}");
+    }
+
+    // A record that exists and cannot be read does not count as missing.
+    proxy.set_rule(|head, _| {
+        if head.starts_with("GET") && head.contains("/owner-") {
+            Action::Respond(403, super::stores::ACCESS_DENIED)
+        } else {
+            Action::Pass
+        }
+    });
+    store.assert_fails(&["now", "--endpoints", server.url()], "AccessDenied");
+    assert!(!proxy.has_seen("PUT "));
 }

@@ -28,7 +28,11 @@ pub(super) enum Action {
     TruncateRequest,
     TruncateResponse,
     WrongETag,
+    /// Responds with 403 in place of 404, as older Ceph does if a policy limits listings to a prefix.
+    DenyIfMissing,
 }
+
+pub(super) const ACCESS_DENIED: &str = "<Error><Code>AccessDenied</Code></Error>";
 
 const RESPOND_SLOW_DOWN: Action = Action::Respond(
     503,
@@ -140,6 +144,10 @@ impl Proxy {
             (Action::TruncateResponse, _) => response.truncate(response.len().saturating_sub(9)),
             (Action::AddHeader(header), Some(offset)) => {
                 response.splice(offset..offset, format!("{header}\r\n").into_bytes());
+            }
+            (Action::DenyIfMissing, _) if response.starts_with(b"HTTP/1.1 404") => {
+                response = format!("HTTP/1.1 403 X\r\nconnection: close\r\n\r\n{ACCESS_DENIED}")
+                    .into_bytes();
             }
             (Action::WrongETag, Some(offset)) => response[offset + etag_prefix.len()] = b'x',
             _ => {}

@@ -121,14 +121,22 @@ impl Error {
             _ if matches!(error, object_store::Error::NotFound { .. }) => Failure::Missing,
             _ => Failure::Other,
         };
-        let reason = match kind {
-            Failure::Missing => "it does not exist".to_owned(),
-            _ => reason_of(error),
-        };
+        if kind == Failure::Missing {
+            return Self::missing(action);
+        }
         Self::Store {
             action,
-            reason,
+            reason: reason_of(error),
             kind,
+        }
+    }
+
+    /// The error for an object that does not exist.
+    pub(crate) fn missing(action: String) -> Self {
+        Self::Store {
+            action,
+            reason: "it does not exist".to_owned(),
+            kind: Failure::Missing,
         }
     }
 

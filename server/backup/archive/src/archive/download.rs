@@ -28,7 +28,13 @@ pub(super) struct Download<'a> {
 
 impl<'a> Download<'a> {
     pub async fn begin(store: &'a dyn ObjectStore, path: &'a Path) -> Result<Self, Error> {
-        let object = with_timeout(STALL_TIMEOUT, &format!("read {path}"), store.get(path)).await?;
+        let action = format!("read {path}");
+        let object = match with_timeout(STALL_TIMEOUT, &action, store.get(path)).await {
+            Err(error) if error.is_denial() && is_unlisted(store, path).await => {
+                return Err(Error::missing(action));
+            }
+            object => object?,
+        };
         Ok(Self {
             store,
             path,
@@ -72,6 +78,19 @@ impl<'a> Download<'a> {
         self.chunks = Some(chunks);
         Ok(chunk)
     }
+}
+
+/// Whether a listing of its folder proves that an object does not exist.
+///
+/// A store denies the read of a missing object to a user that may not list the bucket. Older Ceph does so also if the
+/// user may list the archive's prefix.
+async fn is_unlisted(store: &dyn ObjectStore, path: &Path) -> bool {
+    let mut parts: Vec<_> = path.parts().collect();
+    parts.pop();
+    let folder = Path::from_iter(parts);
+    let listing = store.list_with_delimiter(Some(&folder));
+    let listed = with_timeout(STALL_TIMEOUT, "list", listing).await;
+    listed.is_ok_and(|listed| listed.objects.iter().all(|object| object.location != *path))
 }
 
 #[cfg(test)]
