@@ -11,7 +11,12 @@ use e2e::{
 };
 use opentelemetry_proto::tonic::common::v1::any_value::Value as Any;
 use proto::{
-    etcdserverpb::{PutRequest, kv_client::KvClient},
+    etcdserverpb::{
+        Compare, PutRequest, RequestOp, TxnRequest,
+        compare::{CompareResult, CompareTarget, TargetUnion},
+        kv_client::KvClient,
+        request_op::Request,
+    },
     v3lockpb::{LockRequest, lock_client::LockClient},
 };
 use serde_json::{Value, json};
@@ -232,6 +237,8 @@ async fn required_audit_on_full_disk_refuses_writes() {
         "{refused}"
     );
     assert!(client::get(server.url(), "k", false).await.is_some());
+    let probe = kv.txn(write_probe()).await.unwrap_err();
+    assert_eq!(probe.message(), refused.message());
 
     // With free space, writes succeed again, and the file has a record for every revision.
     volume.clear();
@@ -247,6 +254,65 @@ async fn required_audit_on_full_disk_refuses_writes() {
         .into_iter()
         .map(|record| record["revision"].as_i64().unwrap());
     assert!(revisions.eq(2..=last_put.get_ref().header.unwrap().revision));
+}
+
+/// The transaction with which the operator proves that a member commits writes. Its comparison is never true.
+fn write_probe() -> TxnRequest {
+    let put = PutRequest {
+        key: "\0".into(),
+        ..PutRequest::default()
+    };
+    TxnRequest {
+        compare: vec![Compare {
+            key: put.key.clone(),
+            target: CompareTarget::Version.into(),
+            result: CompareResult::Less.into(),
+            target_union: Some(TargetUnion::Version(0)),
+            ..Compare::default()
+        }],
+        success: vec![RequestOp {
+            request: Some(Request::RequestPut(put)),
+        }],
+        failure: Vec::new(),
+    }
+}
+
+#[tokio::test]
+async fn write_probe_is_logged_changes_nothing_and_meets_the_quota() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("audit.log");
+    let mut server = start_audited_server(folder.path(), &file, &[]);
+    client::put(server.url(), "k", &"v".repeat(200_000)).await;
+    let before = client::status(server.url()).await;
+    let mut kv = KvClient::new(client::channel(server.url()));
+    for _ in 0..5 {
+        assert!(!kv.txn(write_probe()).await.unwrap().get_ref().succeeded);
+    }
+    let after = client::status(server.url()).await;
+    assert!(after.raft_index >= before.raft_index + 5);
+    assert_eq!(
+        after.header.unwrap().revision,
+        before.header.unwrap().revision
+    );
+    // A change of members flushes the state. A restart would otherwise replay the writes, and they raise the alarm too.
+    let id = after.header.unwrap().member_id;
+    let update = format!("member update {id:x} --peer-urls=http://127.0.0.1:2");
+    assert_success(run(&etcdctl(&server), &update));
+    server.stop();
+    assert_recorded(
+        &records(&file),
+        &json!({"method": "Txn", "succeeded": false}),
+    );
+
+    // A database above its quota has no alarm until a client writes.
+    server.add_flags(&["--quota-backend-bytes=100000"]);
+    server.restart();
+    assert!(client::status(server.url()).await.errors.is_empty());
+    let mut kv = KvClient::new(client::channel(server.url()));
+    let refused = kv.txn(write_probe()).await.unwrap_err();
+    assert!(refused.message().contains("space exceeded"), "{refused}");
+    let alarms = client::status(server.url()).await.errors;
+    assert!(alarms.concat().contains("NOSPACE"), "{alarms:?}");
 }
 
 #[tokio::test]
