@@ -31,7 +31,8 @@ export ROCKSDB_STATIC := 1
 CARGO_DENY := $(CACHE)/tools/cargo-deny-0.20.2/bin/cargo-deny
 
 # A unit of RocksDB, or a large crate, takes 2 GB to compile. Many machines have more cores than that allows.
-export CARGO_BUILD_JOBS ?= $(shell [ ! -e /proc/meminfo ] || awk -v cores=$$(nproc) '/^MemTotal/ { n = int($$2 / 1900000); print (n < 1 ? 1 : n < cores ? n : cores) }' /proc/meminfo)
+# 1 GB stays free for what runs beside the compiler, such as the Go stage of the Dockerfile.
+export CARGO_BUILD_JOBS ?= $(shell [ ! -e /proc/meminfo ] || awk -v cores=$$(nproc) '/^MemTotal/ { n = int(($$2 - 1000000) / 1900000); print (n < 1 ? 1 : n < cores ? n : cores) }' /proc/meminfo)
 
 # What tests and lints are built with: the same packages and features each time, or cargo compiles dependencies again.
 export CARGO_FLAGS := --locked --workspace --all-features

@@ -58,6 +58,28 @@ fn conda_package_is_used_only_after_a_whole_installation() {
 }
 
 #[test]
+fn compile_jobs_leave_memory_for_other_programs() {
+    let checkout = checkout();
+    checkout.stand_in("bin/nproc", "echo 8");
+    checkout.stand_in(
+        "bin/jobs-of-make",
+        "make -s --eval 'jobs: ; @printenv CARGO_BUILD_JOBS' jobs",
+    );
+    for (kilobytes, jobs) in [
+        (2_000_000, "1"),
+        (4_000_000, "1"),
+        (6_000_000, "2"),
+        (64_000_000, "8"),
+    ] {
+        let printed = assert_success(checkout.run(&format!(
+            r#"echo MemTotal: {kilobytes} kB > meminfo
+               HOME="$PWD" unshare --mount sh -ec 'mount --bind meminfo /proc/meminfo && jobs-of-make'"#
+        )));
+        assert_eq!(printed.trim(), jobs, "{kilobytes}");
+    }
+}
+
+#[test]
 fn demo_down_fails_while_a_kubernetes_of_another_cache_runs() {
     let checkout = checkout();
     checkout.stand_in("bin/k8s", "touch began && sleep 600");
