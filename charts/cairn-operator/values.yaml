@@ -45,7 +45,8 @@ crds:
 # Namespaces to watch; all when empty. With names the operator has no permissions outside of them: the README lists what it then cannot do.
 watchNamespaces: []
 
-# Whether the API server refuses to delete an EtcdCluster with spec.deletionProtection: by a ValidatingAdmissionPolicy for all namespaces.
+# Whether the API server refuses to delete an EtcdCluster with spec.deletionProtection, and its namespace: by ValidatingAdmissionPolicies
+# for all namespaces. With false, the chart's CRD refuses that field.
 deletionProtection: true
 
 # Name of the Kubernetes cluster in DNS.

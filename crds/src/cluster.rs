@@ -222,7 +222,7 @@ pub struct EtcdClusterSpec {
     #[serde(default)]
     pub hibernated: bool,
 
-    /// Makes the API server refuse to delete this object. This needs the operator's chart to be installed with deletionProtection.
+    /// Makes the API server refuse to delete this object and its namespace, by admission policies that are installed with the CRDs.
     #[serde(default)]
     pub deletion_protection: bool,
 }
@@ -837,7 +837,7 @@ pub struct ClientService {
     /// Annotations.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
-    /// Implementation of the load balancer. Kubernetes refuses a change while the type is LoadBalancer.
+    /// Implementation of the load balancer. A change replaces the Service and its load balancer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 317))]
     pub load_balancer_class: Option<String>,

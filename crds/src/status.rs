@@ -14,27 +14,29 @@ use crate::{backup::BackupStatus, migration::MigrationStatus, replication::Repli
 /// Names of the conditions, in the order in which they are shown. The first three are what helm
 /// and GitOps tools wait for.
 pub mod condition {
-    /// The cluster matches the spec, and every member is healthy.
+    /// The cluster matches the spec, every member is healthy, and a write has just been committed.
     pub const READY: &str = "Ready";
     /// The operator is changing the cluster, or waits for a change to finish.
     pub const RECONCILING: &str = "Reconciling";
-    /// The operator cannot continue until you do what the message says.
+    /// The operator cannot continue, or a wait has passed its deadline. The message says what you can do. While this is
+    /// false, its message lists the annotations and fields that have no effect.
     pub const STALLED: &str = "Stalled";
-    /// A quorum of members serves linearizable requests.
+    /// A ready member behind the client Service has just committed a write.
     pub const AVAILABLE: &str = "Available";
     /// Every member of the cluster is healthy.
     pub const ALL_MEMBERS_READY: &str = "AllMembersReady";
     /// All members report the same cluster ID as at creation.
     pub const CLUSTER_ID_CONSISTENT: &str = "ClusterIDConsistent";
-    /// No etcd alarm is active: writes are accepted, and all members have the same data.
+    /// A quorum has just answered, and no etcd alarm is active.
     pub const ALARMS_CLEAR: &str = "AlarmsClear";
     /// All members run with the current spec.
     pub const MEMBERS_UPDATED: &str = "MembersUpdated";
-    /// Certificates are valid, and every member uses the current certificates and CAs.
+    /// Certificates are valid, and the members that answer use the current certificates and CAs.
     pub const TLS_READY: &str = "TLSReady";
     /// The cluster keeps its quorum if any one node or zone fails.
     pub const FAULT_TOLERANT: &str = "FaultTolerant";
-    /// The archive is up to date, and no test restore has failed. Only clusters with spec.backup have it.
+    /// The archive has what the cluster held moments ago, and no test restore has failed. Only clusters with
+    /// spec.backup have it.
     pub const BACKUP_HEALTHY: &str = "BackupHealthy";
     /// Authentication, issuers and limits match spec.auth and spec.clientLimits. Only clusters with one of these have it.
     /// It is written apart from the others, and is not in [`ALL`].

@@ -4,8 +4,8 @@
 //! `.ci/tools` builds it from Go modules. `api` is a standalone kube-apiserver, and `cluster` is the handle for tests.
 //! `supervise` is the only process outside the Linux namespaces: it creates the instance's folder and control groups,
 //! starts the rest and cleans up. Inside, `control` is the init process of the control plane and `node` that of each
-//! node. `config`, `certs` and `layout` define the files, and `images` builds the images for pods. Start reading in
-//! `supervise`.
+//! node. `config`, `certs` and `layout` define the files, and `images` builds the images for pods. `vendors` has the
+//! admission rules of the clouds. Start reading in `supervise`.
 //!
 //! No packet leaves the instance: its Linux namespaces have no link to the host's network.
 
@@ -24,6 +24,7 @@ mod node;
 mod process;
 mod recycle;
 mod supervise;
+pub mod vendors;
 
 pub use api::ApiServer;
 pub use cluster::{Kubernetes, Output};

@@ -6,6 +6,7 @@
 pub(crate) mod api;
 mod backups;
 mod certificates;
+mod client_service;
 mod etcd_calls;
 mod members;
 mod migration;
@@ -80,6 +81,13 @@ impl<E: Etcd> Executor<'_, E> {
     pub async fn execute_step(&self, observed: &Observed, step: &Step) -> Result<Outcome, Error> {
         let kind = match step {
             Step::Set(SetStep::CreateSet(_)) => Some(PodKind::Member),
+            // A member that an update has reached keeps it.
+            Step::Set(SetStep::RevertSet { member, .. }) => {
+                let set = members::stateful_set_of(observed, *member);
+                let is_updated =
+                    set.is_some_and(|set| set.template.spec_hash == observed.template.spec_hash);
+                (!is_updated).then_some(PodKind::Member)
+            }
             Step::Backup(step) => Some(match **step {
                 BackupStep::StartRestore { .. }
                 | BackupStep::CheckPlacement(..)
@@ -126,7 +134,7 @@ impl<E: Etcd> Executor<'_, E> {
             }
             Step::Relabel(object) => Box::pin(self.relabel(observed, object)).await,
             // These steps have no effect, and the reconciler handles them without calling this function.
-            Step::Wait | Step::Rest => Ok(Outcome::NotYet),
+            Step::Wait(_) | Step::Rest => Ok(Outcome::NotYet),
         }
     }
 }

@@ -18,6 +18,7 @@ use planner::{
         Alarm, AlarmKind, CallError, Entry, Hash, Hashes, LAST_ENTRY, Member, SnapshotRoom,
         StatusReport,
     },
+    message::normalize_message,
     pki::PresentedCertificates,
     versions,
 };
@@ -25,11 +26,18 @@ use proto::cairnpb::{
     SiteChange, SiteStatus, SiteStatusRequest, site_change::Change, site_client::SiteClient,
 };
 use proto::etcdserverpb::{
-    AlarmRequest, AlarmType, AuthStatusRequest, CompactionRequest, DefragmentRequest,
+    AlarmRequest, AlarmType, AuthStatusRequest, CompactionRequest, Compare, DefragmentRequest,
     DowngradeRequest, HashKvRequest, MemberAddRequest, MemberListRequest, MemberPromoteRequest,
-    MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, RangeRequest, StatusRequest,
-    alarm_request::AlarmAction, auth_client::AuthClient, cluster_client::ClusterClient,
-    downgrade_request::DowngradeAction, kv_client::KvClient, maintenance_client::MaintenanceClient,
+    MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, PutRequest, RangeRequest,
+    RequestOp, StatusRequest, TxnRequest,
+    alarm_request::AlarmAction,
+    auth_client::AuthClient,
+    cluster_client::ClusterClient,
+    compare::{CompareResult, CompareTarget, TargetUnion},
+    downgrade_request::DowngradeAction,
+    kv_client::KvClient,
+    maintenance_client::MaintenanceClient,
+    request_op,
 };
 use spans::{Within, attribute};
 use succession::Fence;
@@ -104,6 +112,13 @@ pub trait Etcd: Send + Sync + Sized + 'static {
         address: &str,
         timeout: Duration,
     ) -> impl Future<Output = Result<StatusReport, CallError>> + Send;
+    /// Has one member commit a write that changes no key, within `timeout`. It takes the way of a client's write.
+    fn try_write(
+        &self,
+        address: &str,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<(), CallError>> + Send;
+
     /// Fetches the member list with a linearizable read, which needs a quorum.
     fn members(
         &self,
@@ -418,6 +433,30 @@ impl Etcd for Grpc {
         })
     }
 
+    async fn try_write(&self, address: &str, timeout: Duration) -> Result<(), CallError> {
+        let write = async {
+            let channel = self.dialer.root_channel(address, timeout).await?;
+            let mut client = KvClient::new(Traced {
+                channel,
+                address: address.to_owned(),
+            });
+            match client.txn(write_without_effect()).await {
+                Ok(_) => Ok(()),
+                // Permissions are checked when the committed entry is applied.
+                Err(status) if status.code() == Code::PermissionDenied => Ok(()),
+                Err(status)
+                    if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) =>
+                {
+                    Err(CallError::Timeout)
+                }
+                Err(status) => Err(CallError::Refused(normalize_message(status.message()))),
+            }
+        };
+        tokio::time::timeout(timeout, write)
+            .await
+            .unwrap_or(Err(CallError::Timeout))
+    }
+
     async fn members(&self, addresses: &[String]) -> Result<Vec<Member>, CallError> {
         let response = self.try_members(addresses, CALL_TIMEOUT, |channel| async {
             let request = MemberListRequest { linearizable: true };
@@ -658,6 +697,29 @@ impl Etcd for Grpc {
         // A call joins a running one of the same name. The alarms are in the name, so a new alarm starts new hashes.
         let call_name = format!("{addresses:?} {alarms:?}");
         self.hash_calls.start_or_join(&call_name, call).await
+    }
+}
+
+/// A transaction with a put whose comparison is never true. It passes every gate of a write and goes through the log,
+/// but changes no revision.
+fn write_without_effect() -> TxnRequest {
+    let key = vec![0];
+    let put = PutRequest {
+        key: key.clone().into(),
+        ..PutRequest::default()
+    };
+    TxnRequest {
+        compare: vec![Compare {
+            key: key.into(),
+            result: CompareResult::Less.into(),
+            target: CompareTarget::Version.into(),
+            target_union: Some(TargetUnion::Version(0)),
+            ..Compare::default()
+        }],
+        success: vec![RequestOp {
+            request: Some(request_op::Request::RequestPut(put)),
+        }],
+        failure: Vec::new(),
     }
 }
 

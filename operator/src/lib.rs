@@ -77,6 +77,11 @@ pub enum Error {
         /// The member's error, or why it could not be reached.
         response: planner::etcd::CallError,
     },
+    /// The Service with this name is to be replaced, and a finalizer keeps it.
+    #[error(
+        "the Service {0} is replaced once the controller of its load balancer has removed its finalizer"
+    )]
+    ServiceTerminating(String),
     /// No valid object can be built from the spec.
     #[error(transparent)]
     Spec(#[from] SpecError),
@@ -140,7 +145,7 @@ impl Error {
         match self {
             Self::Api { .. } if self.is_conflict() => "Conflict",
             Self::Api { .. } => "RequestRefused",
-            Self::Timeout(_) => "RequestTimedOut",
+            Self::Timeout(_) | Self::ServiceTerminating(_) => "RequestTimedOut",
             Self::NameConflict { .. } => "NameConflict",
             Self::ChangeReverted { .. } => "ChangeNotKept",
             Self::Etcd { .. } => "EtcdRefused",

@@ -39,7 +39,11 @@ use planner::{
     metadata::annotation,
     names::{self, Names},
     observed::{
-        Failure, Observed, access::Password, backups::Backups, certificates::text, member::Volume,
+        Failure, Observed,
+        access::Password,
+        backups::Backups,
+        certificates::text,
+        member::{Volume, Wal},
     },
     pki::Pki,
     schedule::Maintenance,
@@ -111,15 +115,15 @@ pub async fn observe<E: Etcd>(
     read_root_password(client, &mut observed).await?;
     observed.held_spec_hash = held_spec(&Facts::of(&observed), PodKind::Member)
         .map(|held| desired.with_held(Some(&held)).template_id().spec_hash);
-    let held = held_spec(&Facts::of(&observed), PodKind::Backup).map(Box::new);
     Box::pin(backups::read_backups(
         client,
-        &desired.with_held(held.as_deref()),
+        &desired,
         &non_member_pods,
         &mut observed,
     ))
     .await?;
     read_storage_classes(client, &mut observed).await?;
+    read_binding_modes(client, &mut observed).await?;
     nodes::read_relevant_nodes(client, &mut observed).await?;
 
     let etcd = etcd.for_cluster(&ConnectionSettings::for_cluster(&observed));
@@ -173,6 +177,7 @@ fn observe_cluster_object(
         relabel: None,
         peer_service: None,
         client_service: None,
+        does_service_select_members: false,
         budget: None,
         network_policy: None,
         member_list: None,
@@ -186,6 +191,7 @@ fn observe_cluster_object(
         compacted: None,
         deferred: BTreeMap::new(),
         last_seen: None,
+        waits: None,
     }
 }
 
@@ -293,6 +299,48 @@ async fn read_storage_classes(client: &Client, observed: &mut Observed) -> Resul
             .and_then(|found| found.allow_volume_expansion)
             .unwrap_or_default();
         observed.expandable_classes.insert(class, is_expandable);
+    }
+    Ok(())
+}
+
+/// Records for each Pending PVC of a pod without a node whether it only waits for that node.
+async fn read_binding_modes(client: &Client, observed: &mut Observed) -> Result<(), Error> {
+    let volumes = observed
+        .members
+        .values()
+        .filter_map(|member| member.volume.as_ref());
+    let bound = volumes
+        .flat_map(|data| [Some(data), data.wal_volume()])
+        .flatten()
+        .filter(|volume| !volume.pending);
+    let working_classes: BTreeSet<String> =
+        bound.filter_map(|volume| volume.class.clone()).collect();
+    let may_read_classes = observed.settings.watches_all_namespaces;
+    let awaits_pod = async |volume: &Volume| {
+        let Some(class) = volume.class.as_ref().filter(|_| volume.pending) else {
+            return Ok(false);
+        };
+        if !may_read_classes {
+            return Ok(working_classes.contains(class));
+        }
+        let api: Api<StorageClass> = Api::all(client.clone());
+        let found = read("read the StorageClass", api.get_opt(class)).await?;
+        let mode = found.and_then(|found| found.volume_binding_mode);
+        Ok::<_, Error>(mode.as_deref() == Some("WaitForFirstConsumer"))
+    };
+
+    let unscheduled = observed
+        .members
+        .values_mut()
+        .filter(|member| member.pod.as_ref().is_some_and(|pod| pod.node.is_none()));
+    let volumes: Vec<&mut Volume> = unscheduled
+        .filter_map(|member| member.volume.as_mut())
+        .collect();
+    for data in volumes {
+        data.awaits_pod = awaits_pod(data).await?;
+        if let Some(Wal::Present(wal)) = &mut data.wal {
+            wal.awaits_pod = awaits_pod(wal).await?;
+        }
     }
     Ok(())
 }

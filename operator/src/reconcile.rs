@@ -5,6 +5,7 @@
 
 mod announce;
 mod memory;
+mod unreadable;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -178,11 +179,13 @@ impl<E: Etcd> Context<E> {
         // Shutdown cancels an observation, and waits only for a change in progress. Unresponsive members could
         // otherwise delay each of many passes, and with them the takeover by the next operator.
         let observation = tokio::select! {
-            biased;
-            () = self.shutdown.cancelled() => return Ok(PassOutcome::Waiting),
-            result = start_child("observe", || []).run(observation) => result?,
-        };
-        let Some(mut observed) = observation else {
+        biased;
+        () = self.shutdown.cancelled() => return Ok(PassOutcome::Waiting),
+        result = start_child("observe", || []).run(observation) => result, };
+        if let Err(error) = &observation {
+            Box::pin(self.report_unreadable(key.clone(), error)).await?;
+        }
+        let Some(mut observed) = observation? else {
             self.forget_cluster(namespace, name);
             return Ok(PassOutcome::Gone);
         };
@@ -202,7 +205,7 @@ impl<E: Etcd> Context<E> {
 
         let plan = (self.planner)(&observed);
         self.telemetry.record_cluster(namespace, name, &plan.status);
-        self.record_deciding_rule(key.clone(), plan.rule);
+        self.record_plan(key.clone(), &plan, observed.now);
 
         let etcd = self
             .etcd
@@ -220,7 +223,7 @@ impl<E: Etcd> Context<E> {
             return Ok(PassOutcome::Again);
         }
         match plan.step {
-            Step::Wait => return Ok(wait(&observed).await),
+            Step::Wait(_) => return Ok(wait(&observed).await),
             Step::Rest => return Ok(self.clear_failure(key)),
             _ => {}
         }
@@ -244,7 +247,7 @@ impl<E: Etcd> Context<E> {
                     let state = states.entry(key).or_default();
                     match outcome {
                         Outcome::NotYet => state.record_postponed(&plan.step, observed.now),
-                        Outcome::Done => state.record_success(&plan.step),
+                        Outcome::Done => state.record_success(&plan),
                     }
                 }
                 if outcome == Outcome::NotYet {
@@ -266,12 +269,14 @@ impl<E: Etcd> Context<E> {
         }
     }
 
-    /// Counts the planner rule that decided this pass. The rule is logged only if it differs from the previous one.
-    fn record_deciding_rule(&self, key: (String, String), rule: &'static str) {
+    /// Records the plan's wait, and counts its rule. The rule is logged only if it differs from the previous one.
+    fn record_plan(&self, key: (String, String), plan: &Plan, now: Timestamp) {
+        let rule = plan.rule;
         self.telemetry.record_rule(rule);
         let mut cluster_states = self.cluster_states.lock();
-        let last_rule = &mut cluster_states.entry(key).or_default().rule;
-        if std::mem::replace(last_rule, rule) != rule {
+        let state = cluster_states.entry(key).or_default();
+        state.record_wait(plan.wait.as_ref(), now);
+        if std::mem::replace(&mut state.rule, rule) != rule {
             info!(rule, "the deciding planner rule changed");
         }
     }

@@ -231,8 +231,9 @@ impl Telemetry {
                 self.0.conditions.get_or_create(&label).set(is_true.into());
             }
         }
-        // Remove the series of the backup condition after backups were switched off.
-        if status.backup.is_none()
+        // The series of the backup condition exists only while backups are due, because 0 fires an alert.
+        let backups = status.condition(condition::BACKUP_HEALTHY);
+        if backups.is_none_or(|backups| backups.reason == planner::message::Reason::Standby)
             && let Some(label) = label.with_condition(condition::BACKUP_HEALTHY)
         {
             self.0.conditions.remove(&label);
@@ -515,5 +516,26 @@ mod tests {
             "docs/reference/operator-metrics.md wants these rows:\n{}",
             rows.join("\n")
         );
+    }
+
+    #[test]
+    fn unknown_backups_are_zero_except_on_a_standby() {
+        let telemetry = Telemetry::new();
+        let label = ClusterLabel {
+            namespace: "prod".into(),
+            name: "db".into(),
+        };
+        let label = label.with_condition(condition::BACKUP_HEALTHY).unwrap();
+        for (reason, expected) in [("RequestRefused", Some(0)), ("Standby", None)] {
+            let status = serde_json::from_value(json!({ "conditions": [{
+                "type": condition::BACKUP_HEALTHY, "status": "Unknown", "reason": reason, "message": "",
+                "lastTransitionTime": "2026-01-01T00:00:00Z",
+            }] }));
+            telemetry.record_cluster("prod", "db", &status.unwrap());
+            assert_eq!(
+                telemetry.0.conditions.get(&label).map(|gauge| gauge.get()),
+                expected
+            );
+        }
     }
 }

@@ -32,6 +32,7 @@ mod cost;
 mod defrag;
 mod deleted_objects;
 mod edited_objects;
+mod enumeration;
 mod fencing;
 mod foreign_objects;
 mod held;

@@ -29,8 +29,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Etcd cluster {{ $labels.namespace }}/{{ $labels.name }} has no quorum.
-          description: Fewer members are healthy than a quorum needs; writes and linearizable reads fail.
+          summary: Etcd cluster {{ $labels.namespace }}/{{ $labels.name }} is not known to accept writes.
+          description: Writes fail, or the operator cannot check them. The reason of its condition Available says which, and why.
       - alert: EtcdClusterStalled
         expr: cairn_operator_cluster_condition{condition="Stalled"} == 1
         for: 5m
@@ -46,7 +46,7 @@ groups:
           severity: warning
         annotations:
           summary: Etcd cluster {{ $labels.namespace }}/{{ $labels.name }} has not been Ready for half an hour.
-          description: A member is missing or unhealthy, or a change takes long. The message of its condition Ready says which.
+          description: A member is missing or unhealthy, a change takes long, or the operator cannot see the members. The message of its condition Ready says which.
       - alert: EtcdClusterOperationOverdue
         expr: time() - (cairn_operator_cluster_operation_start_time_seconds > 0) > 1800
         for: 5m
@@ -176,7 +176,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The backups of etcd cluster {{ $labels.namespace }}/{{ $labels.name }} have been unhealthy for half an hour.
+          summary: The backups of etcd cluster {{ $labels.namespace }}/{{ $labels.name }} have not been healthy for half an hour.
           description: The message of its condition BackupHealthy says why.
       - alert: EtcdBackupLagging
         expr: cairn_backup_lag_seconds > 60

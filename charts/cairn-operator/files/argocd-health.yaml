@@ -10,18 +10,21 @@ data:
     local status = obj.status or {}
     local found = {}
     for _, condition in ipairs(status.conditions or {}) do found[condition.type] = condition end
+    local backups = found.BackupHealthy
+    local lacksBackups = backups and backups.status ~= "True" and backups.reason ~= "Standby"
     if not found.Ready or status.observedGeneration ~= obj.metadata.generation then
       return {status = "Progressing", message = "waiting for the operator"}
     elseif found.Stalled and found.Stalled.status == "True" then
       return {status = "Degraded", message = found.Stalled.message}
-    elseif status.phase == "Paused" or status.phase == "Hibernated" then
+    elseif status.phase == "Paused" or (status.phase == "Hibernated" and not lacksBackups) then
       return {status = "Suspended", message = found.Ready.message}
+    elseif found.Ready.status == "Unknown" then
+      return {status = "Unknown", message = found.Ready.message}
     elseif found.Ready.status ~= "True" then
       return {status = "Progressing", message = found.Ready.message}
     end
 
-    local backups = found.BackupHealthy
-    if backups and backups.status == "False" and status.phase ~= "Standby" then
+    if lacksBackups then
       local starts = backups.reason == "ArchiverStarting" or backups.reason == "AwaitingBase"
       return {status = starts and "Progressing" or "Degraded", message = backups.message}
     end

@@ -1,11 +1,20 @@
-{{- if and .Values.deletionProtection (not .Values.watchNamespaces) }}
-# The API server itself refuses to delete a protected EtcdCluster, also while no operator runs.
+{{- define "cairn-operator.policyMetadata" }}
+  labels:
+    {{- include "cairn-operator.labels" . | nindent 4 }}
+  {{- if and .Values.crds.enabled .Values.crds.keep }}
+  annotations:
+    helm.sh/resource-policy: keep
+  {{- end }}
+{{- end }}
+
+{{- /* The policies come and stay with the CRDs. crds/yaml has a copy for an installation without Helm. */}}
+{{- if and .Values.deletionProtection (or .Values.crds.enabled (not .Values.watchNamespaces)) }}
+# The API server itself refuses to delete a protected EtcdCluster and its namespace, also while no operator runs.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
   name: {{ include "cairn-operator.deletionProtection" . }}
-  labels:
-    {{- include "cairn-operator.labels" . | nindent 4 }}
+  {{- include "cairn-operator.policyMetadata" . }}
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -27,9 +36,47 @@ apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
 metadata:
   name: {{ include "cairn-operator.deletionProtection" . }}
-  labels:
-    {{- include "cairn-operator.labels" . | nindent 4 }}
+  {{- include "cairn-operator.policyMetadata" . }}
 spec:
   policyName: {{ include "cairn-operator.deletionProtection" . }}
+  validationActions: [Deny]
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: {{ include "cairn-operator.deletionProtection" . }}-namespace
+  {{- include "cairn-operator.policyMetadata" . }}
+spec:
+  # Otherwise no namespace could be deleted while the CRD is missing.
+  failurePolicy: Ignore
+  paramKind:
+    apiVersion: cairn.dev/v1alpha1
+    kind: EtcdCluster
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [""]
+        apiVersions: [v1]
+        operations: [DELETE]
+        resources: [namespaces]
+  validations:
+    - expression: >-
+        !has(params.spec.deletionProtection) || !params.spec.deletionProtection ||
+        has(oldObject.metadata.deletionTimestamp)
+      messageExpression: >-
+        'spec.deletionProtection is set in the EtcdCluster ' + params.metadata.name +
+        '; set it to false before deleting this namespace'
+      reason: Forbidden
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: {{ include "cairn-operator.deletionProtection" . }}-namespace
+  {{- include "cairn-operator.policyMetadata" . }}
+spec:
+  policyName: {{ include "cairn-operator.deletionProtection" . }}-namespace
+  # Each EtcdCluster in the namespace that is to be deleted.
+  paramRef:
+    selector: {}
+    parameterNotFoundAction: Allow
   validationActions: [Deny]
 {{- end }}

@@ -11,6 +11,7 @@ use crate::k8s::{
         node_name,
     },
     network::{Network, control_plane_port, network, node_address, node_pod_cidr},
+    vendors,
 };
 
 /// The Kubernetes components in the combined binary `node`. The name under which it is run selects one.
@@ -22,6 +23,8 @@ const COMPONENTS: [&str; 6] = [
     "kube-proxy",
     "kubectl",
 ];
+/// The file that configures the admission plugins of an instance.
+pub const ADMISSION_FILE: &str = "admission.json";
 /// Debian's folder for CNI plugins.
 pub const CNI_PLUGIN_FOLDER: &str = "/usr/lib/cni";
 /// The `statfs` type of overlayfs.
@@ -53,6 +56,11 @@ pub fn write(layout: &Layout, instance: &Instance) -> Result<()> {
     fs::write(
         layout.path("objects.yaml"),
         initial_objects(layout, instance.node_count),
+    )?;
+
+    fs::write(
+        layout.path(ADMISSION_FILE),
+        vendors::admission_config().to_string(),
     )?;
 
     let pause_image = images::pause_image(&crate::tool("pause"))?;
@@ -163,8 +171,8 @@ fn corefile(layout: &Layout) -> String {
     )
 }
 
-/// The manifests that a Kubernetes instance starts with: the default StorageClass, its volumes, and the permissions of
-/// CoreDNS.
+/// The manifests that a Kubernetes instance starts with: the default StorageClass, its volumes, the permissions of
+/// CoreDNS, and the policies of the vendors.
 fn initial_objects(layout: &Layout, node_count: usize) -> String {
     let mut manifests = "apiVersion: storage.k8s.io/v1
 kind: StorageClass
@@ -218,6 +226,12 @@ spec:
                 path.display()
             ));
         }
+    }
+    for object in vendors::policies()
+        .into_iter()
+        .chain([vendors::critical_pods_quota("kube-system")])
+    {
+        manifests.push_str(&format!("---\n{object}\n"));
     }
     manifests
 }
@@ -427,7 +441,8 @@ pub fn apiserver_arguments(layout: &Layout, etcd_urls: &str, address: (&str, u16
         format!("--service-cluster-ip-range={}", network().services),
         "--kubelet-preferred-address-types=InternalIP".to_owned(),
         "--authorization-mode=Node,RBAC".to_owned(),
-        "--enable-admission-plugins=NodeRestriction".to_owned(),
+        "--enable-admission-plugins=NodeRestriction,OwnerReferencesPermissionEnforcement"
+            .to_owned(),
         "--allow-privileged=true".to_owned(),
         // Webhooks are called at the pod's address, because no kube-proxy runs beside this server.
         "--enable-aggregator-routing=true".to_owned(),

@@ -69,8 +69,13 @@ impl ControlPlane {
         self.wait_for_step("the store", |_| Ok(is_listening("127.0.0.1:2379")))?;
 
         let any_address = ("0.0.0.0", API_PORT);
-        let apiserver_arguments =
+        let mut apiserver_arguments =
             config::apiserver_arguments(&self.layout, "http://127.0.0.1:2379", any_address);
+        let admission = self.layout.path(config::ADMISSION_FILE);
+        apiserver_arguments.push(format!(
+            "--admission-control-config-file={}",
+            admission.display()
+        ));
         self.spawn("kube-apiserver", apiserver_arguments)?;
         self.wait_for_step("kube-apiserver", |control| {
             // kubectl is expensive, so run it only once the port is open.

@@ -17,6 +17,8 @@ use e2e::{Helm, root};
 use serde_json::{Value, json};
 
 const OPERATOR_CHART: &str = "charts/cairn-operator";
+/// The file beside the CRDs that has the policies for `spec.deletionProtection`.
+const POLICY_FILE: &str = "deletion-protection.yaml";
 const CLUSTER_CHART: &str = "charts/cairn-cluster";
 const NAMESPACE: &str = "etcd-system";
 
@@ -266,8 +268,10 @@ fn chart_crds_match_generated_and_are_kept() {
             .collect()
     };
     let chart_folder = format!("{OPERATOR_CHART}/files/crds");
-    assert_eq!(file_names("crds/yaml"), file_names(&chart_folder));
-    for name in file_names("crds/yaml") {
+    let mut crd_files = file_names("crds/yaml");
+    crd_files.retain(|name| name != POLICY_FILE);
+    assert_eq!(crd_files, file_names(&chart_folder));
+    for name in crd_files.clone() {
         let original = fs::read(root().join("crds/yaml").join(&name)).unwrap();
         let copy = fs::read(root().join(&chart_folder).join(&name)).unwrap();
         assert!(original == copy, "{name}: run `make generate`");
@@ -276,7 +280,7 @@ fn chart_crds_match_generated_and_are_kept() {
     let keep_annotation = "helm.sh/resource-policy";
     let rendered = render(OPERATOR_CHART, &[]);
     let crds = of_kind(&rendered, "CustomResourceDefinition");
-    assert_eq!(crds.len(), file_names("crds/yaml").len());
+    assert_eq!(crds.len(), crd_files.len());
     for mut crd in crds.into_iter().cloned() {
         assert_eq!(crd["metadata"]["annotations"][keep_annotation], "keep");
         // Without this annotation and the labels, which the chart adds, the CRD equals the generated file.
@@ -831,11 +835,7 @@ fn namespaced_install_has_same_permissions_only_there() {
                 .all(|part| !part.contains('*'))
         }));
         // An install for some namespaces creates none of these cluster-scoped objects.
-        for kind in [
-            "ClusterRole",
-            "ClusterRoleBinding",
-            "ValidatingAdmissionPolicy",
-        ] {
+        for kind in ["ClusterRole", "ClusterRoleBinding"] {
             assert!(of_kind(&namespaced, kind).is_empty());
         }
         assert_eq!(environment(&namespaced)["CAIRN_WATCH_NAMESPACES"], "a,b");
@@ -870,34 +870,40 @@ fn namespaced_install_has_same_permissions_only_there() {
 }
 
 #[test]
-fn deletion_protection_policy_is_rendered() {
-    let objects = render(OPERATOR_CHART, &[]);
-    let policy = only_of_kind(&objects, "ValidatingAdmissionPolicy");
-    let binding = only_of_kind(&objects, "ValidatingAdmissionPolicyBinding");
-    assert_eq!(
-        text_at(binding, "/spec/policyName"),
-        text_at(policy, "/metadata/name")
-    );
-    let rule = &policy["spec"]["matchConstraints"]["resourceRules"][0];
-    assert_eq!(rule["operations"], json!(["DELETE"]));
-    // The policy reads `spec.deletionProtection`, so the CRD must have that field.
-    let crd = read_yaml("crds/yaml/etcdclusters.yaml");
-    let spec = "/spec/versions/0/schema/openAPIV3Schema/properties/spec/properties";
-    assert!(crd.pointer(spec).unwrap()["deletionProtection"].is_object());
-    let expression = text_at(policy, "/spec/validations/0/expression");
-    assert!(
-        expression.contains("oldObject.spec.deletionProtection"),
-        "{expression}"
-    );
-    // Deleting a namespace deletes its clusters, whichever user the namespace controller runs as.
-    let namespace_is_terminating = "has(namespaceObject.metadata.deletionTimestamp)";
-    assert!(
-        expression.contains(namespace_is_terminating),
-        "{expression}"
-    );
-    assert!(!policy.to_string().contains("userInfo"), "{policy}");
+fn deletion_protection_comes_with_the_crds_or_is_refused() {
+    let policies = |values: &str| -> Vec<Value> {
+        let objects = render(OPERATOR_CHART, &["--set", values]);
+        of_kind(&objects, "ValidatingAdmissionPolicy")
+            .into_iter()
+            .cloned()
+            .collect()
+    };
+    let by_hand = fs::read_to_string(root().join("crds/yaml").join(POLICY_FILE)).unwrap();
+    let by_hand: Vec<Value> = serde_saphyr::from_multiple(&by_hand).unwrap();
+    for values in ["crds.keep=true", "watchNamespaces={a}"] {
+        let policies = policies(values);
+        assert_eq!(policies.len(), 2, "{values}");
+        for policy in policies {
+            assert_eq!(
+                policy["metadata"]["annotations"]["helm.sh/resource-policy"],
+                "keep"
+            );
+            assert!(
+                by_hand.iter().any(|copy| copy["spec"] == policy["spec"]),
+                "{policy}"
+            );
+            // The namespace controller's user differs between Kubernetes distributions.
+            assert!(!policy.to_string().contains("userInfo"), "{policy}");
+        }
+    }
+    // This release needs no right outside of its namespaces.
+    assert!(policies("watchNamespaces={a},crds.enabled=false").is_empty());
+
+    assert!(policies("deletionProtection=false").is_empty());
     let objects = render(OPERATOR_CHART, &["--set", "deletionProtection=false"]);
-    assert!(of_kind(&objects, "ValidatingAdmissionPolicy").is_empty());
+    let rule = "/spec/versions/0/schema/openAPIV3Schema/properties/spec/properties/deletionProtection/x-kubernetes-validations/0/rule";
+    let rules: Vec<&Value> = objects.iter().filter_map(|crd| crd.pointer(rule)).collect();
+    assert_eq!(rules, ["!self"]);
 }
 
 #[test]

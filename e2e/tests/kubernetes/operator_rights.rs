@@ -10,15 +10,18 @@ use std::{
 };
 
 use e2e::{
-    Collector, Kind, Process, Server, free_port, k8s::ApiServer, process::page, root,
-    target_folder, tool,
+    Collector, Kind, Process, Server, free_port,
+    k8s::{ApiServer, vendors},
+    process::page,
+    root, target_folder, tool,
 };
 use k8s_openapi::api::{
     apps::v1::{Deployment, StatefulSet},
-    core::v1::ConfigMap,
+    core::v1::{ConfigMap, Service},
 };
 use kube::{
     Api, Client, Config,
+    api::Patch,
     config::{KubeConfigOptions, Kubeconfig},
 };
 use opentelemetry_proto::tonic::{common::v1::any_value::Value as Text, trace::v1::Span};
@@ -49,10 +52,10 @@ struct ControlPlane {
 
 impl ControlPlane {
     async fn start(folder: &Path, store: &Server) -> Self {
-        let enforce_owner_permissions =
-            "--enable-admission-plugins=OwnerReferencesPermissionEnforcement";
-        let server =
-            ApiServer::start(folder, &[store.url()], &[enforce_owner_permissions]).unwrap();
+        let admission = folder.with_extension("admission.json");
+        fs::write(&admission, vendors::admission_config().to_string()).unwrap();
+        let admission = format!("--admission-control-config-file={}", admission.display());
+        let server = ApiServer::start(folder, &[store.url()], &[&admission]).unwrap();
         let config = Kubeconfig::read_from(server.kubeconfig()).unwrap();
         let options = KubeConfigOptions::default();
         let config = Config::from_custom_kubeconfig(config, &options)
@@ -267,6 +270,222 @@ async fn chart_permissions_allow_every_request() {
         namespaced_operator.log()
     );
     assert_eq!(control_plane.count_stateful_sets("named").await, 0);
+}
+
+impl ControlPlane {
+    /// Waits until the API server refuses this object from `user`, and checks why.
+    async fn assert_refused(&self, path: &str, user: &str, object: Value, expected: &str) {
+        let refusal = eventually(expected, async || {
+            let request = http::Request::post(format!("{path}?dryRun=All"))
+                .header("content-type", "application/json")
+                .header("impersonate-user", user)
+                .body(object.to_string().into_bytes());
+            let refusal = self.client.request::<Value>(request.unwrap()).await.err()?;
+            Some(refusal.to_string()).filter(|refusal| !refusal.contains("cannot create resource"))
+        })
+        .await;
+        assert!(refusal.contains(expected), "{refusal}");
+    }
+
+    /// Creates the vendors' policies, and checks that they refuse what the vendors refuse.
+    async fn enforce_rules_of_vendors(&self) {
+        for object in vendors::policies() {
+            let kind = object["kind"].as_str().unwrap().to_lowercase();
+            let plural = format!("{kind}s").replace("policys", "policies");
+            self.create(
+                &format!("/apis/admissionregistration.k8s.io/v1/{plural}"),
+                object,
+            )
+            .await;
+        }
+        let rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/shop";
+        let metadata = json!({ "name": "default" });
+        let rule = json!({ "apiGroups": ["*"], "resources": ["pods", "endpointslices"], "verbs": ["create"] });
+        self.create(
+            &format!("{rbac}/roles"),
+            json!({ "metadata": metadata, "rules": [rule] }),
+        )
+        .await;
+        let binding = json!({
+            "metadata": metadata, "roleRef": { "kind": "Role", "name": "default" }, "subjects": [{ "kind": "User", "name": "ann" }],
+        });
+        self.create(&format!("{rbac}/rolebindings"), binding).await;
+        self.create(
+            "/api/v1/namespaces/shop/serviceaccounts",
+            json!({ "metadata": metadata }),
+        )
+        .await;
+
+        let pods = "/api/v1/namespaces/shop/pods";
+        let pod = |field: &str, value: Value| json!({ "metadata": metadata, "spec": { "containers": [{ "name": "a", "image": "a" }], field: value } });
+        let mut scratch = pod("volumes", json!([{ "name": "scratch", "emptyDir": {} }]));
+        self.assert_refused(pods, "ann", scratch.clone(), "on GKE Autopilot")
+            .await;
+        scratch["spec"]["containers"][0]["resources"] =
+            json!({ "requests": { "ephemeral-storage": "6Gi" } });
+        let critical = pod("priorityClassName", json!("system-cluster-critical"));
+        self.assert_refused(pods, "ann", critical, "insufficient quota")
+            .await;
+        self.create(pods, scratch).await;
+
+        let slices = "/apis/discovery.k8s.io/v1/namespaces/shop/endpointslices";
+        let addresses = json!([{ "addresses": ["10.96.0.9"] }]);
+        let slice = json!({ "metadata": metadata, "addressType": "IPv4", "endpoints": addresses });
+        self.assert_refused(slices, "ann", slice.clone(), "on OpenShift")
+            .await;
+        self.create(slices, slice).await;
+        self.create(
+            slices,
+            json!({ "metadata": { "name": "empty" }, "addressType": "IPv4" }),
+        )
+        .await;
+    }
+
+    async fn merge(&self, path: &str, patch: Value) {
+        let request = http::Request::patch(path)
+            .header("content-type", "application/merge-patch+json")
+            .body(patch.to_string().into_bytes());
+        self.client
+            .request::<Value>(request.unwrap())
+            .await
+            .unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "starts another API server: make full SHARD=operator-gitops"]
+async fn services_follow_the_rules_of_vendors() {
+    let folder = tempfile::tempdir().unwrap();
+    let store = Server::start(Kind::Cairn, folder.path(), &[]);
+    let control_plane = ControlPlane::start(&folder.path().join("kubernetes"), &store).await;
+    control_plane
+        .create(
+            "/api/v1/namespaces",
+            json!({ "metadata": { "name": "shop" } }),
+        )
+        .await;
+    control_plane.enforce_rules_of_vendors().await;
+    let (operator, metrics_port) = control_plane
+        .start_operator(folder.path(), "shop", "replicas=1,deletionProtection=false")
+        .await;
+    control_plane.create_etcd_cluster("shop").await;
+    let services: Api<Service> = Api::namespaced(control_plane.client.clone(), "shop");
+    let wait_for = async |name: &str, what: &str, is_done: &dyn Fn(&Value) -> bool| {
+        let read = async || Some(json!(services.get_opt(name).await.unwrap()?)).filter(is_done);
+        eventually(what, read).await
+    };
+
+    // A backup tool restores a Service without its owner. No member serves here, so the test creates the client Service.
+    let peer = wait_for("db-peer", "no peer Service", &|_| true).await;
+    let restored = json!({
+        "metadata": { "name": "db-client", "labels": peer["metadata"]["labels"] },
+        "spec": { "ports": [{ "name": "client", "port": 2379 }] },
+    });
+    control_plane
+        .create("/api/v1/namespaces/shop/services", restored)
+        .await;
+    let is_adopted = |service: &Value| {
+        service["metadata"]["ownerReferences"].is_array() && service["spec"]["selector"].is_object()
+    };
+    let old = wait_for("db-client", "the Service is not adopted", &is_adopted).await;
+    let edit = Patch::Merge(json!({ "spec": { "type": "LoadBalancer" } }));
+    let refusal = services
+        .patch("db-client", &Default::default(), &edit)
+        .await
+        .unwrap_err();
+    assert!(refusal.to_string().contains("on AWS"), "{refusal}");
+
+    let cluster = "/apis/cairn.dev/v1alpha1/namespaces/shop/etcdclusters/db";
+    let client = json!({ "type": "LoadBalancer", "annotations": { "scheme": "internal" }, "loadBalancerSourceRanges": ["10.0.0.0/8"] });
+    control_plane
+        .merge(
+            cluster,
+            json!({ "spec": { "services": { "client": client } } }),
+        )
+        .await;
+    let new = wait_for("db-client", "no load balancer", &|service| {
+        service["spec"]["type"] == "LoadBalancer"
+    })
+    .await;
+    assert_eq!(new["spec"]["clusterIP"], old["spec"]["clusterIP"]);
+    assert_eq!(new["metadata"]["annotations"]["scheme"], "internal");
+
+    // An edit removes what the Service was created with.
+    control_plane
+        .merge(cluster, json!({ "spec": { "services": null } }))
+        .await;
+    let reverted = wait_for("db-client", "the load balancer stays", &|service| {
+        service["spec"]["type"] == "ClusterIP"
+    })
+    .await;
+    assert_eq!(reverted["metadata"]["uid"], new["metadata"]["uid"]);
+    assert_eq!(reverted["metadata"]["annotations"]["scheme"], Value::Null);
+    assert!(
+        forbidden_requests(metrics_port).is_empty(),
+        "{}",
+        operator.log()
+    );
+
+    // This release has no policies for the protection.
+    let protect = http::Request::patch(cluster)
+        .header("content-type", "application/merge-patch+json")
+        .body(br#"{"spec":{"deletionProtection":true}}"#.to_vec());
+    let refusal = control_plane
+        .client
+        .request::<Value>(protect.unwrap())
+        .await
+        .unwrap_err();
+    assert!(
+        refusal.to_string().contains("deletionProtection: false"),
+        "{refusal}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "the API server takes 30 s to find a new CRD for a policy: make full SHARD=operator-gitops"]
+async fn protected_cluster_keeps_its_namespace() {
+    let folder = tempfile::tempdir().unwrap();
+    let store = Server::start(Kind::Cairn, folder.path(), &[]);
+    let control_plane = ControlPlane::start(&folder.path().join("kubernetes"), &store).await;
+    for name in ["shop", "other"] {
+        control_plane
+            .create(
+                "/api/v1/namespaces",
+                json!({ "metadata": { "name": name } }),
+            )
+            .await;
+    }
+    let _operator = control_plane
+        .start_operator(folder.path(), "shop", "watchNamespaces={shop}")
+        .await;
+    control_plane.create_etcd_cluster("shop").await;
+    let cluster = "/apis/cairn.dev/v1alpha1/namespaces/shop/etcdclusters/db";
+    let protect = |is_on: bool| json!({ "spec": { "deletionProtection": is_on } });
+    let try_delete = async |path: &str| {
+        let request = http::Request::delete(format!("{path}?dryRun=All")).body(Vec::new());
+        control_plane
+            .client
+            .request::<Value>(request.unwrap())
+            .await
+    };
+
+    control_plane.merge(cluster, protect(true)).await;
+    for path in [cluster, "/api/v1/namespaces/shop"] {
+        let refusal = eventually(path, async || try_delete(path).await.err()).await;
+        assert!(
+            refusal
+                .to_string()
+                .contains("spec.deletionProtection is set"),
+            "{refusal}"
+        );
+    }
+    try_delete("/api/v1/namespaces/other").await.unwrap();
+
+    control_plane.merge(cluster, protect(false)).await;
+    eventually("the namespace stays protected", async || {
+        try_delete("/api/v1/namespaces/shop").await.ok()
+    })
+    .await;
 }
 
 /// An attribute of a span, as text.

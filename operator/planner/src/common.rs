@@ -170,6 +170,25 @@ impl Common {
         common
     }
 
+    /// Copies the common labels and annotations of an existing object to one that is applied, so that they stay.
+    pub fn keep(existing: &ObjectMeta, applied: &mut ObjectMeta) {
+        let listed =
+            crate::metadata::annotation(existing, COMMON_KEYS_ANNOTATION).unwrap_or_default();
+        let [labels, mut annotations]: [Vec<String>; 2] =
+            serde_json::from_str(&listed).unwrap_or_default();
+        annotations.push(COMMON_KEYS_ANNOTATION.to_owned());
+        for (keys, from, to) in [
+            (labels, &existing.labels, &mut applied.labels),
+            (annotations, &existing.annotations, &mut applied.annotations),
+        ] {
+            for (key, value) in from.iter().flatten().filter(|(key, _)| keys.contains(key)) {
+                to.get_or_insert_default()
+                    .entry(key.clone())
+                    .or_insert_with(|| value.clone());
+            }
+        }
+    }
+
     /// The value of the annotation that lists the keys, as JSON: `[label keys, annotation keys]`. `None` without keys.
     fn key_list_annotation(&self) -> Option<String> {
         let keys =

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use contract::{RECORD_FILE, Record};
 use crds::{
     EtcdClusterSpec, EtcdClusterStatus,
-    cluster::{ClientService, Image, PodSettings, RetainPolicy},
+    cluster::{AntiAffinity, Image, PodSettings, RetainPolicy, ServiceType},
 };
 use k8s_openapi::{
     api::{
@@ -36,10 +36,11 @@ pub use self::{
 };
 use crate::{
     Settings,
-    desired::compare::annotate_desired_hash,
+    desired::{compare::annotate_desired_hash, pods::MARKER_VOLUME},
+    metadata::annotation,
     names::{
-        CLASS_ANNOTATION, CLIENT_PORT, IDENTITY_ANNOTATION, MEMBER, METRICS_PORT, Names, PEER_PORT,
-        SERVING_LABEL, SIZE_ANNOTATION, VOLUME_UID, WAL_VOLUME,
+        CLASS_ANNOTATION, CLIENT_PORT, IDENTITY_ANNOTATION, LOAD_BALANCER_CLASS, MEMBER,
+        METRICS_PORT, Names, PEER_PORT, SERVING_LABEL, SIZE_ANNOTATION, VOLUME_UID, WAL_VOLUME,
     },
 };
 
@@ -56,6 +57,9 @@ pub(crate) const QUOTA_FLAG: &str = "--quota-backend-bytes";
 /// Default resource requests for the members of a new cluster. A kubelet evicts pods without requests first. A member
 /// that serves 5,000 nodes uses 200 MiB (`e2e/bench/results`).
 const DEFAULT_REQUESTS: [(&str, &str); 2] = [("cpu", "100m"), ("memory", "256Mi")];
+
+/// The default request of CPU with `antiAffinity: Required`. GKE Autopilot refuses such a pod with less.
+const CPU_WITH_ANTI_AFFINITY: &str = "500m";
 
 /// No valid object can be built from the spec.
 #[derive(Debug, thiserror::Error)]
@@ -92,6 +96,7 @@ pub type Requests = BTreeMap<String, Quantity>;
 /// The resource requests of members when `spec.pod.resources` is unset. If the status has a version, it has them too.
 /// Otherwise the status is new or was lost, and existing StatefulSets keep their requests, so no member restarts.
 pub fn resource_requests(
+    spec: &EtcdClusterSpec,
     status: &EtcdClusterStatus,
     stateful_sets: &[&StatefulSet],
 ) -> Option<Requests> {
@@ -102,7 +107,14 @@ pub fn resource_requests(
         let default = DEFAULT_REQUESTS
             .into_iter()
             .map(|(name, amount)| (name.to_owned(), Quantity(amount.to_owned())));
-        return Some(default.collect());
+        let mut requests: Requests = default.collect();
+        if spec.pod.anti_affinity == AntiAffinity::Required {
+            requests.insert(
+                "cpu".to_owned(),
+                Quantity(CPU_WITH_ANTI_AFFINITY.to_owned()),
+            );
+        }
+        return Some(requests);
     };
     let pod = set.spec.as_ref()?.template.spec.as_ref()?;
     pod.containers.first()?.resources.as_ref()?.requests.clone()
@@ -166,7 +178,11 @@ impl<'a> Desired<'a> {
         TemplateId {
             spec_hash,
             // Members differ only by their numbers, so member 0 represents all.
-            full_hash: hash(&json!([self.pod_labels(0), pod.annotations, self.pod(0)])),
+            full_hash: hash(&json!([
+                self.pod_labels(0),
+                self.pod_annotations(MARKER_VOLUME),
+                self.pod(0)
+            ])),
             version: self.version.to_owned(),
             restart: self.restart.map(str::to_owned),
             tls_mode: self.names.tls_mode(),
@@ -211,20 +227,14 @@ impl<'a> Desired<'a> {
 
     /// The client Service. It selects only the pods of voters.
     pub fn client_service(&self) -> Result<Service, SpecError> {
-        self.service(&self.spec.services.client)
-    }
-
-    /// The client Service as it is first created. The user's settings are applied afterwards, because a server-side
-    /// apply never removes fields that an object was created with.
-    pub fn initial_client_service(&self) -> Result<Service, SpecError> {
-        self.service(&ClientService::default())
-    }
-
-    fn service(&self, settings: &ClientService) -> Result<Service, SpecError> {
+        let settings = &self.spec.services.client;
         let mut labels = settings.labels.clone();
         labels.extend(self.names.labels());
         let mut metadata = self.metadata(self.names.client_service(), &labels);
         metadata["annotations"] = to_json(&settings.annotations);
+        if let Some(class) = &settings.load_balancer_class {
+            metadata["annotations"][LOAD_BALANCER_CLASS] = json!(class);
+        }
         let mut service = json!({
             "metadata": metadata,
             "spec": {
@@ -238,6 +248,19 @@ impl<'a> Desired<'a> {
         });
         annotate_desired_hash(&mut service);
         parse_object("the client Service", service)
+    }
+
+    /// Whether only a new client Service can have the spec's load balancer. Its class is immutable, and a cloud may
+    /// choose the load balancer only when a Service is created: after an edit of the type, AWS makes a public one.
+    pub fn needs_new_client_service(&self, existing: &Service) -> bool {
+        let settings = &self.spec.services.client;
+        let spec = existing.spec.clone().unwrap_or_default();
+        // A webhook may have chosen the class, so the Service records which one the spec has asked for.
+        let asked_class = annotation(&existing.metadata, LOAD_BALANCER_CLASS);
+        let has_class =
+            [asked_class, spec.load_balancer_class].contains(&settings.load_balancer_class);
+        let has_type = spec.type_.as_deref() == Some(settings.r#type.as_str());
+        settings.r#type == ServiceType::LoadBalancer && !(has_type && has_class)
     }
 
     /// The PodDisruptionBudget. `minAvailable` is a number, because the disruption controller would apply a percentage
@@ -290,7 +313,10 @@ impl<'a> Desired<'a> {
             self.names.member(member_number),
             &self.names.member_labels(member_number),
         );
-        if storage.retain.on_delete == RetainPolicy::Retain || self.spec.needs_final_base() {
+        if storage.retain.on_delete == RetainPolicy::Retain
+            || self.spec.needs_final_base()
+            || self.spec.deletion_protection
+        {
             metadata["ownerReferences"] = json!([]);
         }
         // The data belongs to an earlier EtcdCluster object, whose UID the members keep as their cluster's identity.
@@ -317,7 +343,7 @@ impl<'a> Desired<'a> {
         let labels = self.names.member_labels(member_number);
         let metadata = self.metadata(self.names.member(member_number), &labels);
 
-        let mut annotations = self.configured_pod_annotations();
+        let mut annotations = self.pod_annotations(MARKER_VOLUME);
         annotations.extend(self.template_id().annotations());
         let mut pod_labels = self.pod_labels(member_number);
         if serving {
@@ -462,7 +488,7 @@ mod tests {
         existing_sets: &[&StatefulSet],
         configured_resources: Option<Value>,
     ) -> BuiltMember {
-        let requests = resource_requests(status, existing_sets);
+        let requests = resource_requests(&EtcdClusterSpec::default(), status, existing_sets);
         let resources = configured_resources
             .map(|configured_resources| serde_json::from_value(configured_resources).unwrap());
         let (set, template) = with_spec(
@@ -513,8 +539,88 @@ mod tests {
             assert_eq!(member.resources, configured);
         }
 
+        let mut spread = EtcdClusterSpec::default();
+        spread.pod.anti_affinity = AntiAffinity::Required;
+        let cpu = |sets: &[&StatefulSet]| {
+            to_json(&resource_requests(&spread, &empty_status, sets))["cpu"].take()
+        };
+        assert_eq!([cpu(&[]), cpu(&[&new_member.set])], ["500m", "100m"]);
+
         // The defaults do not change the hash of the user's settings.
         assert_eq!(new_member.template.spec_hash, old_member.template.spec_hash);
+    }
+
+    #[test]
+    fn pods_stay_out_of_meshes_unless_the_spec_asks() {
+        let metadata = |change: fn(&mut EtcdClusterSpec)| {
+            to_json(&with_spec(change, |desired| stateful_set(desired, 0)))["spec"]["template"]["metadata"].take()
+        };
+        let default = metadata(|_| {});
+        assert_eq!(default["labels"]["sidecar.istio.io/inject"], "false");
+        assert_eq!(default["labels"]["istio.io/dataplane-mode"], "none");
+        assert_eq!(default["annotations"]["linkerd.io/inject"], "disabled");
+        let expendable = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
+        assert_eq!(default["annotations"][expendable], "marks");
+        // Pods restart for a change of this hash, so it must have none of the operator's defaults.
+        let spec = EtcdClusterSpec::default();
+        let settings = json!({ "etcd": spec.etcd, "pod": spec.pod, "version": "0.3.0" });
+        assert_eq!(default["annotations"][SPEC_HASH], hash(&settings));
+
+        let meshed = metadata(|spec| {
+            spec.pod
+                .labels
+                .insert("istio.io/dataplane-mode".into(), "ambient".into());
+            spec.pod
+                .annotations
+                .insert("sidecar.istio.io/inject".into(), "true".into());
+            spec.pod
+                .annotations
+                .insert("linkerd.io/inject".into(), "enabled".into());
+        });
+        assert_eq!(meshed["labels"]["istio.io/dataplane-mode"], "ambient");
+        assert_eq!(meshed["labels"]["sidecar.istio.io/inject"], Value::Null);
+        assert_eq!(meshed["annotations"]["linkerd.io/inject"], "enabled");
+    }
+
+    #[test]
+    fn scratch_space_on_the_node_is_requested() {
+        for (mut backup, quota, expected) in [
+            (json!({}), None, json!("6Gi")),
+            (json!({}), Some("512Mi"), json!("2Gi")),
+            (
+                json!({ "resources": { "limits": { "memory": "1Gi" } } }),
+                Some("8Gi"),
+                json!("6Gi"),
+            ),
+            (
+                json!({ "resources": { "requests": { "ephemeral-storage": "9Gi" } } }),
+                None,
+                json!("9Gi"),
+            ),
+            (
+                json!({ "resources": { "limits": { "ephemeral-storage": "1Gi" } } }),
+                None,
+                Value::Null,
+            ),
+            (json!({ "scratch": { "size": "30Gi" } }), None, Value::Null),
+        ] {
+            backup["volume"] = json!({ "size": "1Gi" });
+            let pod = with_spec(
+                |spec| {
+                    spec.backup = serde_json::from_value(backup.clone()).unwrap();
+                    spec.etcd.quota_backend_bytes = quota.map(|quota| Quantity(quota.to_owned()));
+                },
+                |desired| {
+                    to_json(
+                        &desired
+                            .backup_pod("base", desired.spec.backup.as_ref().unwrap())
+                            .unwrap(),
+                    )
+                },
+            );
+            let requests = &pod["spec"]["containers"][0]["resources"]["requests"];
+            assert_eq!(requests["ephemeral-storage"], expected, "{backup}");
+        }
     }
 
     #[test]

@@ -1,22 +1,25 @@
 //! Facts derived from the observed state: membership, health and quorum.
 
+pub(crate) mod copies;
 pub(crate) mod flags;
 pub mod held;
 pub mod members;
 pub(crate) mod ownership;
 pub(crate) mod pods;
+pub(crate) mod proof;
 pub(crate) mod sites;
 pub(crate) mod updates;
 pub(crate) mod volumes;
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
 use contract::Action;
 use crds::{
-    duration,
+    EtcdClusterStatus, duration,
     status::{MemberStatus, Operation, Role},
 };
 use jiff::Timestamp;
@@ -41,6 +44,8 @@ pub fn quorum(members: usize) -> usize {
 pub struct Facts<'a> {
     /// The observed state.
     pub observed: &'a Observed,
+    /// The status with the changes of the earlier rules of this pass. `observed.status` is the stored one.
+    pub status: Cow<'a, EtcdClusterStatus>,
     /// The etcd cluster ID: from the status or, if that was lost, from PVCs and members.
     pub cluster_id: Option<String>,
     /// The voting members in etcd's member list.
@@ -67,6 +72,7 @@ impl<'a> Facts<'a> {
                 .cloned()
                 .or_else(|| infer_cluster_id(observed)),
             observed,
+            status: Cow::Borrowed(&observed.status),
             voters,
             learners,
             numbers: member_numbers(observed, list),
@@ -138,9 +144,10 @@ impl<'a> Facts<'a> {
 
     /// Whether a member responds, has a leader and reports no error.
     ///
-    /// Alarms do not count as errors, because every member reports the alarms of all. So a member that is out of space
-    /// is healthy. A corrupt member is found by its hash, and is unhealthy. So is a member whose StatefulSet is scaled
-    /// to zero, although it responds until the StatefulSet controller acts.
+    /// Alarms do not count as errors, because every member reports the alarms of all. Nor does a nearly full volume: that
+    /// member still votes, and its way to a larger volume needs a healthy cluster. A corrupt member is found by its
+    /// hash, and is unhealthy. So is a member whose StatefulSet is scaled to zero, although it responds until the
+    /// StatefulSet controller acts.
     pub fn is_healthy(&self, number: i64) -> bool {
         let set = self
             .observed
@@ -153,8 +160,24 @@ impl<'a> Facts<'a> {
         response.is_some_and(|response| {
             let is_alarm = |error: &String| error.contains(ALARM_ERROR_MARKER);
             let has_leader = response.leader != 0 && !self.observed.is_standby_member(number);
-            has_leader && response.errors.iter().all(is_alarm) && !self.is_corrupt(number)
+            let errors = response.errors.iter().filter(|error| !is_alarm(error));
+            has_leader
+                && errors.count() <= usize::from(self.lacks_space(number))
+                && !self.is_corrupt(number)
         })
+    }
+
+    /// Whether a member reports that its volume is nearly full.
+    pub(crate) fn lacks_space(&self, number: i64) -> bool {
+        let problem = self.status_of(number).and_then(|response| response.health);
+        problem.is_some_and(|problem| problem.reason == contract::health::Reason::LowSpace)
+    }
+
+    /// Whether a member is healthy, or only has a slow disk. It then still votes, and has the data.
+    pub(crate) fn keeps_up(&self, number: i64) -> bool {
+        self.is_healthy(number)
+            || (self.status_of(number).is_some()
+                && drain_reason(self, number) == Some(contract::health::Reason::SlowDisk))
     }
 
     /// Whether a CORRUPT alarm is active. No member may join during one, because it could receive corrupt data.
@@ -263,12 +286,10 @@ impl<'a> Facts<'a> {
     pub fn can_add_member(&self) -> bool {
         let voters = self.voters.len();
         // A member with a slow disk still votes. To remove it before its successor joins would cost fault tolerance.
-        let is_only_slow = |number: &i64| {
-            self.status_of(*number).is_some()
-                && drain_reason(self, *number) == Some(contract::health::Reason::SlowDisk)
-        };
-        let connected =
-            self.healthy_voter_count() + self.voter_numbers().filter(is_only_slow).count();
+        let connected = self
+            .voter_numbers()
+            .filter(|number| self.keeps_up(*number))
+            .count();
         !self.has_corrupt_alarm() && (voters == 1 || connected >= quorum(voters + 1))
     }
 
@@ -407,8 +428,11 @@ impl<'a> Facts<'a> {
 
     /// Whether the others keep a quorum while this voter is down for a moment.
     pub fn keeps_quorum_without(&self, number: i64) -> bool {
-        let is_healthy = self.is_voter(number) && self.is_healthy(number);
-        self.healthy_voter_count() - usize::from(is_healthy) >= quorum(self.voters.len())
+        // Members refuse writes while those with free space are no quorum.
+        let others = self.voter_numbers().filter(|other| {
+            *other != number && self.is_healthy(*other) && !self.lacks_space(*other)
+        });
+        others.count() >= quorum(self.voters.len())
     }
 
     /// Whether the certificates that a member's pod mounts exist, or it needs none.

@@ -37,7 +37,7 @@ mod rollout;
 mod safety;
 pub mod schedule;
 pub mod sites;
-mod status;
+pub mod status;
 pub mod step;
 pub mod time;
 pub mod versions;

@@ -1,6 +1,8 @@
 //! The reasons and messages of conditions.
 
 mod reason;
+pub mod remedy;
+pub mod stall;
 
 pub use self::reason::Reason;
 
@@ -9,6 +11,14 @@ pub fn normalize_message(text: &str) -> String {
     let words: Vec<&str> = text.split_whitespace().collect();
     let text = words.join(" ");
     text.trim_end_matches(['.', ' ']).to_owned()
+}
+
+pub(crate) fn capitalize(text: &str) -> String {
+    let mut text = text.to_owned();
+    if let Some(first) = text.get_mut(..1) {
+        first.make_ascii_uppercase();
+    }
+    text
 }
 
 /// Maximum length of a condition message, in bytes. Kubernetes accepts 32 KiB.
@@ -27,12 +37,12 @@ pub(crate) fn truncate_message(mut text: String) -> String {
     text
 }
 
-/// The reason and message of a condition: why the operator is stalled, or what is in progress.
+/// The reason and message of a condition: for example what is in progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConditionReason {
     /// Its reason.
     pub reason: Reason,
-    /// What the user should do, or what the operator waits for.
+    /// What it says to a user.
     pub message: String,
 }
 

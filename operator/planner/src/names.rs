@@ -45,6 +45,12 @@ pub const VOLUME_UID: &str = "cairn.dev/volume-uid";
 pub const COMMON_KEYS_ANNOTATION: &str = "cairn.dev/common-keys";
 /// Annotation of objects that users may add labels to: hash of the desired state.
 pub const DESIRED_HASH_ANNOTATION: &str = "cairn.dev/wanted";
+/// Annotation of a StatefulSet: the generation that the operator's last write has produced.
+pub const WRITTEN_GENERATION: &str = "cairn.dev/generation";
+/// Annotation of a StatefulSet: the revision of its template before the operator reverted a hand edit.
+pub const EDITED_REVISION: &str = "cairn.dev/edited-revision";
+/// Annotation of the archiver's Deployment: the repository of its image, before any admission webhook has rewritten it.
+pub const REPOSITORY: &str = "cairn.dev/repository";
 /// Annotation of a pod: the ID of its bootstrap record. Changing it makes the kubelet refresh the pod's mounts at once
 /// instead of after a minute.
 pub const RECORD: &str = "cairn.dev/record";
@@ -126,6 +132,8 @@ pub const BACKUP_OF_LABEL: &str = "cairn.dev/backup-of";
 pub const UNDO_OF_LABEL: &str = "cairn.dev/undo-of";
 /// The name of that volume in a pod.
 pub const PLAN_VOLUME: &str = "plan";
+/// The volume with the archive, in the pods that use an archive on a PVC.
+pub const ARCHIVE_VOLUME: &str = "archive";
 /// Label of pods that mount an archive: a hash of the PVC's name.
 pub const ARCHIVE_LABEL: &str = "cairn.dev/archive";
 /// Annotation of an EtcdBackup that represents a scheduled base backup: the name of that backup in the archive.
@@ -139,6 +147,10 @@ pub const FINAL_BACKUP_FINALIZER: &str = "cairn.dev/final-backup";
 pub const MIGRATE_TO: &str = "cairn.dev/migrate-to";
 /// Annotation on a moved Service that was created again without its load balancer or external IPs.
 pub const LOST_ADDRESS: &str = "cairn.dev/lost-address";
+/// Annotation of the client Service: the `loadBalancerClass` that the spec has asked for.
+pub const LOAD_BALANCER_CLASS: &str = "cairn.dev/load-balancer-class";
+/// Annotation of the peer Service: the cluster IP of the client Service when that was last replaced.
+pub const CLIENT_ADDRESS: &str = "cairn.dev/client-address";
 /// Annotation of an EtcdCluster that migrates: each new value triggers one cut-over, and removing it aborts that.
 pub const CUTOVER: &str = "cairn.dev/cutover";
 /// Annotation of the StatefulSet that a cut-over has stopped: the ID of the etcd cluster that replaces it.

@@ -28,7 +28,7 @@ use self::{
 use crate::{
     Settings,
     common::{Common, Kind, Relabel},
-    desired::TemplateId,
+    desired::template::TemplateId,
     etcd::{Alarm, Hash, Member},
     message::Reason,
     metadata::{ObjectVersion, annotation, is_adopted_orphan, is_labelled},
@@ -82,6 +82,8 @@ pub struct Observed {
     pub peer_service: Option<bool>,
     /// Whether the client Service matches the desired state; `None` if it is missing.
     pub client_service: Option<bool>,
+    /// Whether the client Service exists, and has the selector of the serving members.
+    pub does_service_select_members: bool,
     /// The PodDisruptionBudget.
     pub budget: Option<Budget>,
     /// The members' NetworkPolicy.
@@ -121,6 +123,8 @@ pub struct Observed {
     pub deferred: BTreeMap<Cow<'static, str>, DeferredStep>,
     /// The last log entry that this process saw on a member while there was a quorum. No decision depends on it.
     pub last_seen: Option<LogEntry>,
+    /// Since when the recent plans of this process wait, by the key of each wait. `None` before its first plan.
+    pub waits: Option<BTreeMap<String, Timestamp>>,
 }
 
 /// The last failed step. It is only reported; no decision depends on it.

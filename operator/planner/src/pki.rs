@@ -412,6 +412,26 @@ impl Pki {
         }
     }
 
+    /// The name of the newest CA in the client CA bundle.
+    pub fn newest_published_client_ca(&self) -> Option<String> {
+        Some(
+            Certificate::read(&self.ca_bundles.as_ref()?.client)
+                .pop()?
+                .name,
+        )
+    }
+
+    /// The name of the CA that has signed the certificate in the archiver's Secret.
+    pub fn archiver_issuer(&self) -> Option<String> {
+        let (_, pair) = self.archiver.as_ref()?;
+        Some(
+            Certificate::read(&pair.certificates)
+                .into_iter()
+                .next()?
+                .issuer,
+        )
+    }
+
     /// Whether a certificate for this member and side can be issued, or taken from an external Secret.
     pub fn can_certify(&self, side: Side, number: i64) -> bool {
         match self.external.get(&side) {

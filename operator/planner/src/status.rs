@@ -1,8 +1,10 @@
 //! Builds the status from the observed state and the planner's verdict.
 
 pub(crate) mod conditions;
+pub mod no_effect;
 pub(crate) mod passive_site;
 mod spread;
+pub mod unobserved;
 
 use std::collections::BTreeSet;
 
@@ -20,7 +22,7 @@ use crate::{
     facts::{
         Facts,
         members::{
-            are_all_ready, drain_reason, is_available, is_hibernated, is_ready, leaving_member,
+            are_all_ready, drain_reason, is_hibernated, is_ready, is_recovering, leaving_member,
             ready_voter_count, running_pod,
         },
         pods::pod_creation_failure,
@@ -121,7 +123,10 @@ fn write_backups(facts: &Facts<'_>, verdict: &Verdict, status: &mut EtcdClusterS
     let backup = backup_status(facts);
     let health = backup_condition(facts);
     let kept_condition = stored.condition(name).filter(|before| {
-        let has_failed = before.status == "True" && matches!(health, Some((false, _)));
+        let has_failed = before.status == "True"
+            && health
+                .as_ref()
+                .is_some_and(|health| health.truth() != Some(true));
         let has_shrunk = match (&stored.backup, &backup) {
             (Some(stored_backup), Some(new_backup)) => has_window_shrunk(stored_backup, new_backup),
             _ => false,
@@ -280,7 +285,7 @@ fn describe_problem(
     let text = match (&member.pod, &member.response) {
         (None, _) if phase == MemberPhase::Stopped => return None,
         (None, _) if member.stateful_set.is_some() => {
-            let failure = pod_creation_failure(facts, number, member);
+            let failure = pod_creation_failure(facts, member);
             failure.unwrap_or_else(|| "it has no pod yet".to_owned())
         }
         (None, _) if facts.member_list_entry(number).is_some() => {
@@ -305,6 +310,10 @@ fn describe_problem(
         (_, Some(Ok(response))) if !response.errors.is_empty() => {
             let errors = response.errors.iter().map(|error| normalize_message(error));
             errors.collect::<Vec<String>>().join("; ")
+        }
+        _ if let Some(error) = member.write_refusal() => format!("it refuses writes: {error}"),
+        _ if matches!(member.write, Some(Err(_))) => {
+            "it has not committed a write in time".to_owned()
         }
         (Some(pod), Some(Ok(_))) if !pod.ready && phase == MemberPhase::Unhealthy => {
             "its pod is not ready".to_owned()
@@ -336,18 +345,19 @@ fn phase(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) -> Ph
     let is_removing = leaving_member(status).is_some();
     let is_rolling = operation.is_some_and(|operation| operation.r#type == OperationType::Roll);
     let state = update_state(facts);
-    let has_update = matches!(state, UpdateState::Next(_) | UpdateState::Waits(_));
+    let has_update = matches!(state, UpdateState::Next(_) | UpdateState::Waits(..));
     let is_updating = is_rolling || (has_update && are_all_ready(facts));
     let has_too_many_voters = observed.has_quorum() && facts.voters.len() > facts.desired_voters();
-    let is_recovering =
-        operation.is_some_and(|operation| operation.r#type == OperationType::Recover);
+    let available = status
+        .condition(condition::AVAILABLE)
+        .map(|available| available.status.as_str());
     let reason = verdict.stalled.as_ref().map(|cause| cause.reason);
     let is_quorum_lost = reason.is_some_and(|reason| LOST_QUORUM_REASONS.contains(&reason))
         && !observed.has_quorum();
 
     if observed.deleting {
         Phase::Deleting
-    } else if is_recovering || is_quorum_lost {
+    } else if is_recovering(status) || is_quorum_lost {
         Phase::QuorumLost
     } else if observed.spec.paused {
         Phase::Paused
@@ -361,7 +371,9 @@ fn phase(facts: &Facts<'_>, verdict: &Verdict, status: &EtcdClusterStatus) -> Ph
         Phase::Migrating
     } else if facts.cluster_id.is_none() {
         Phase::Creating
-    } else if !is_available(facts) {
+    } else if available == Some("Unknown") {
+        Phase::Degraded
+    } else if available == Some("False") {
         match status.operation.as_ref().map(|operation| operation.r#type) {
             Some(OperationType::Bootstrap) => Phase::Creating,
             _ => Phase::Unavailable,

@@ -2,6 +2,7 @@
 
 pub mod backup;
 pub mod certificates;
+pub mod change;
 pub(crate) mod deferred;
 pub(crate) mod leadership;
 pub mod members;
@@ -9,6 +10,7 @@ pub mod migration;
 pub(crate) mod operation;
 pub mod site;
 pub mod verdict;
+pub mod wait;
 
 use std::borrow::Cow;
 
@@ -19,7 +21,8 @@ use crate::{
     etcd::Alarm,
     metadata::ObjectVersion,
     step::{
-        backup::BackupStep, certificates::CertificateStep, migration::MigrationStep, site::SiteStep,
+        backup::BackupStep, certificates::CertificateStep, migration::MigrationStep,
+        site::SiteStep, wait::Awaited,
     },
 };
 
@@ -49,8 +52,8 @@ pub enum Step {
     Backup(Box<BackupStep>),
     /// A step of a migration.
     Migration(MigrationStep),
-    /// Do nothing: something is in progress.
-    Wait,
+    /// Do nothing until this has happened.
+    Wait(Awaited),
     /// Do nothing: the cluster is in the desired state, or a user has to act.
     Rest,
 }
@@ -70,7 +73,7 @@ pub enum SharedStep {
     DeleteNetworkPolicy(ObjectVersion),
     /// Create the client Service.
     CreateClientService,
-    /// Update the client Service to its desired state.
+    /// Update the client Service to its desired state, or replace it if it needs a new load balancer.
     ApplyClientService,
     /// Create the PodDisruptionBudget with this `minAvailable`.
     CreateBudget(i32),
@@ -112,6 +115,20 @@ pub enum SetStep {
     CreateSet(i64),
     /// Update a member's StatefulSet, so that its next pod has the current spec.
     ReplaceSet {
+        /// The member.
+        member: i64,
+        /// The StatefulSet.
+        set: ObjectVersion,
+    },
+    /// Revert a hand edit of a member's StatefulSet. An update that is held back stays so.
+    RevertSet {
+        /// The member.
+        member: i64,
+        /// The StatefulSet.
+        set: ObjectVersion,
+    },
+    /// Annotate a member's StatefulSet with its generation, so that a later hand edit shows.
+    NoteSet {
         /// The member.
         member: i64,
         /// The StatefulSet.
@@ -239,6 +256,13 @@ pub enum VolumeStep {
         /// Why it is retired, usually the operation's type. This determines how long it is kept.
         by: &'static str,
     },
+    /// Make a retired PVC that of its member again, for a recovery.
+    ReinstateVolume {
+        /// The member.
+        member: i64,
+        /// The PVC.
+        volume: ObjectVersion,
+    },
     /// Delete a PVC and its data. The PVC is retired, still Pending, or that of a failed restore.
     DeleteVolume {
         /// The member.
@@ -351,7 +375,11 @@ impl Step {
                 | Self::Wal(_, WalStep::Adopt(..) | WalStep::Grow(_))
                 | Self::Volume(VolumeStep::DeleteVolume { .. })
                 | Self::Set(SetStep::CreateSet(_))
-                | Self::Set(SetStep::ReplaceSet { .. })
+                | Self::Set(
+                    SetStep::ReplaceSet { .. }
+                        | SetStep::RevertSet { .. }
+                        | SetStep::NoteSet { .. }
+                )
                 | Self::Etcd(EtcdStep::MoveLeader { .. })
                 | Self::Etcd(EtcdStep::Downgrade(_))
                 | Self::Etcd(EtcdStep::CompactEarly(_))
@@ -409,9 +437,12 @@ impl Step {
             Self::Etcd(EtcdStep::RemoveMember { .. }) => "RemoveMember",
             Self::Set(SetStep::DeleteSet { .. }) => "DeleteSet",
             Self::Volume(VolumeStep::RetireVolume { .. }) => "RetireVolume",
+            Self::Volume(VolumeStep::ReinstateVolume { .. }) => "ReinstateVolume",
             Self::Record(RecordStep::DeleteRecord { .. }) => "DeleteRecord",
             Self::Volume(VolumeStep::DeleteVolume { .. }) => "DeleteVolume",
             Self::Set(SetStep::ReplaceSet { .. }) => "ReplaceSet",
+            Self::Set(SetStep::RevertSet { .. }) => "RevertSet",
+            Self::Set(SetStep::NoteSet { .. }) => "NoteSet",
             Self::Pod(PodStep::EvictPod { .. }) => "EvictPod",
             Self::Pod(PodStep::DeletePod { .. }) => "DeletePod",
             Self::Set(SetStep::ScaleSet { .. }) => "ScaleSet",
@@ -426,7 +457,7 @@ impl Step {
             Self::Backup(step) => step.name(),
             Self::Migration(step) => step.name(),
             Self::Etcd(EtcdStep::Site(step)) => step.name(),
-            Self::Wait => "Wait",
+            Self::Wait(_) => "Wait",
             Self::Rest => "Rest",
         }
     }

@@ -365,7 +365,7 @@ pub struct PromoteArgs {
 pub struct RecoverArgs {
     #[command(flatten)]
     pub target: Target,
-    /// The member that continues. Default: the responding member with the most recent log entry.
+    /// The member that continues, or a retired PVC if no member has data. Default: the responding member with the most recent log entry.
     #[arg(long, value_name = "MEMBER", add = NameKind::Member.completer())]
     pub from: Option<String>,
     /// Also discard these members, which the status does not list. An adopted cluster can have such members.

@@ -240,7 +240,10 @@ async fn recover(session: &Session, args: &RecoverArgs) -> Result<()> {
             print_note(&format!("warning: no status of {member}: {error}"));
         }
     }
-    let recovery = Recovery::plan(&cluster, args, &live_statuses)?;
+    let recovery = match recovery::find_retired_pvc(session, &cluster, args).await? {
+        Some(pvc) => Recovery::from_retired_pvc(&cluster, args, &live_statuses, pvc)?,
+        None => Recovery::plan(&cluster, args, &live_statuses)?,
+    };
     warn_and_confirm(
         &recovery.describe(&cluster, &live_statuses),
         target,

@@ -89,6 +89,7 @@ pub fn needs_attention(condition: &Condition) -> bool {
     match condition.type_.as_str() {
         STALLED | RECONCILING => is_true,
         _ if condition.reason == "TLSDisabled" => false,
+        condition::BACKUP_HEALTHY if condition.reason == "Standby" => false,
         // Its other reasons are choices, or have a condition of their own.
         FAULT_TOLERANT => condition.reason == "SharedNode",
         // The remaining conditions can be True and still report a warning or pending work in their reason.

@@ -147,7 +147,21 @@ async fn grant(session: &Session, args: &MigrateArgs, proposal: &Proposal) -> Re
             "resourceNames": slices,
             "verbs": ["get", "create", "patch"],
         });
-        apply::<Role>(session, &role, json!({ "rules": [rule] })).await?;
+        // OpenShift asks for these before it admits an address of the service network, or a change of the owner.
+        let [restricted, delete] = [("endpointslices/restricted", "create"), ("endpointslices", "delete")].map(|(resource, verb)| {
+            json!({ "apiGroups": ["discovery.k8s.io"], "resources": [resource], "resourceNames": slices, "verbs": [verb] })
+        });
+        // A user can grant only the rights that they have. The operator's dry run shows whether fewer are enough.
+        if apply::<Role>(
+            session,
+            &role,
+            json!({ "rules": [rule, restricted, delete] }),
+        )
+        .await
+        .is_err()
+        {
+            apply::<Role>(session, &role, json!({ "rules": [rule] })).await?;
+        }
         let reference =
             json!({ "apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": role });
         apply::<RoleBinding>(

@@ -1,13 +1,15 @@
 //! Plans the recovery from a lost quorum, and describes what it loses.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use crds::{
     EtcdCluster,
     status::{MemberPhase, MemberStatus, Role, condition::AVAILABLE},
 };
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::ResourceExt;
 use planner::{
-    names::{FENCE, RECOVER},
+    names::{CLUSTER, FENCE, RECOVER},
+    observed::member::parse_pvc,
     recovery::request::hash_recovery_request,
 };
 use serde_json::json;
@@ -18,7 +20,11 @@ use crate::{
     cluster::{ClusterExt, has_member_or_pod_name, join_or_none},
     goal::Goal,
     members::LiveStatuses,
+    session::{Session, api_error},
 };
+
+/// The reasons for which a cluster with a quorum is not available.
+const REASONS_WITH_QUORUM: [&str; 4] = ["NoSpace", "Corrupt", "WritesRefused", "MembersNotReady"];
 
 /// A recovery that the user has yet to confirm.
 #[derive(Debug)]
@@ -28,6 +34,8 @@ pub struct Recovery {
     /// The members that are removed, together with any writes that only they have.
     discard: Vec<String>,
     accept_split_risk: bool,
+    /// Whether the survivor has left the cluster, and only its PVC remains.
+    is_retired: bool,
 }
 
 pub fn ensure_quorum_is_lost(cluster: &EtcdCluster) -> Result<()> {
@@ -36,11 +44,48 @@ pub fn ensure_quorum_is_lost(cluster: &EtcdCluster) -> Result<()> {
         cluster.true_condition(AVAILABLE).is_none(),
         "the cluster {name} has a quorum and needs no recovery. To replace single members, use replace"
     );
+    if let Some(available) = cluster
+        .status
+        .as_ref()
+        .and_then(|status| status.condition(AVAILABLE))
+    {
+        let (reason, message) = (&available.reason, &available.message);
+        ensure!(
+            available.status != "Unknown",
+            "the cluster {name} may have a quorum ({reason}: {message}). Run explain first"
+        );
+        ensure!(
+            !REASONS_WITH_QUORUM.contains(&reason.as_str()),
+            "the cluster {name} has a quorum, so a recovery would not help ({reason}: {message}). Run explain"
+        );
+    }
     ensure!(
         !cluster.spec.hibernated,
         "the cluster {name} is hibernated: resume it first"
     );
     Ok(())
+}
+
+/// The name in `--from`, if it is not that of a member but of a retired PVC of this cluster.
+pub async fn find_retired_pvc<'a>(
+    session: &Session,
+    cluster: &EtcdCluster,
+    args: &'a RecoverArgs,
+) -> Result<Option<&'a String>> {
+    let Some(name) = args
+        .from
+        .as_ref()
+        .filter(|name| cluster.find_member(name).is_err())
+    else {
+        return Ok(None);
+    };
+    let pvc = session.api::<PersistentVolumeClaim>().get_opt(name).await;
+    let pvc = pvc.map_err(|error| api_error(&format!("read the PVC {name}"), error))?;
+    let is_retired = pvc.is_some_and(|pvc| {
+        pvc.labels().get(CLUSTER) == Some(&cluster.name_any())
+            && parse_pvc(&pvc, "").retired_by.is_some()
+    });
+    Ok(is_retired.then_some(name))
 }
 
 /// The term and index of a member's last log entry, if it responds.
@@ -90,7 +135,35 @@ impl Recovery {
             "{name} is fenced: unfence it first"
         );
 
-        let mut discard: Vec<String> = joined_members()
+        Self::continue_with(cluster, args, name)
+    }
+
+    /// Continues from the retired PVC with this name. The operator accepts that only if no member has data.
+    pub fn from_retired_pvc(
+        cluster: &EtcdCluster,
+        args: &RecoverArgs,
+        live_statuses: &LiveStatuses,
+        name: &String,
+    ) -> Result<Self> {
+        let has_log = |member: &&String| {
+            last_entry(live_statuses, member).is_some_and(|(_, index)| index > 0)
+        };
+        if let Some(member) = live_statuses.keys().find(has_log) {
+            bail!(
+                "the PVC {name} is retired, and {member} has later data: name a member with --from"
+            );
+        }
+        Ok(Self {
+            is_retired: true,
+            ..Self::continue_with(cluster, args, name)?
+        })
+    }
+
+    fn continue_with(cluster: &EtcdCluster, args: &RecoverArgs, name: &String) -> Result<Self> {
+        let mut discard: Vec<String> = cluster
+            .members()
+            .iter()
+            .filter(|member| has_joined(member))
             .map(|member| member.name.clone())
             .filter(|member| member != name)
             .collect();
@@ -114,6 +187,7 @@ impl Recovery {
             survivor: name.clone(),
             discard,
             accept_split_risk: args.accept_split_risk,
+            is_retired: false,
         })
     }
 
@@ -122,6 +196,9 @@ impl Recovery {
         let survivor = &self.survivor;
         let describe_log = |member: &str| match last_entry(live_statuses, member) {
             Some((term, index)) => format!("it has entry {index} of term {term}"),
+            None if self.is_retired && member == survivor => {
+                "its PVC is retired, and LACKS ALL WRITES SINCE IT LEFT THE CLUSTER".to_owned()
+            }
             None => "it does not respond".to_owned(),
         };
         let mut lines = vec![format!(
@@ -167,7 +244,7 @@ impl Recovery {
             );
         }
         lines.push(
-            "Afterwards, restart all clients that watch or cache: revisions may be reused."
+            "Afterwards the revision is raised, so clients that watch must list their keys again."
                 .to_owned(),
         );
 
@@ -283,6 +360,42 @@ mod tests {
                 "{command_line}"
             );
         }
+    }
+
+    #[test]
+    fn only_a_lost_quorum_is_recovered() {
+        for (status, reason, is_lost) in [
+            ("False", "NoQuorum", true),
+            ("False", "NoSpace", false),
+            ("False", "WritesRefused", false),
+            ("Unknown", "MemberOutOfReach", false),
+        ] {
+            let mut cluster = cluster();
+            set_condition(&mut cluster, AVAILABLE, status, reason, "");
+            assert_eq!(ensure_quorum_is_lost(&cluster).is_ok(), is_lost, "{reason}");
+        }
+    }
+
+    #[test]
+    fn a_retired_pvc_continues_if_no_member_has_data() {
+        let Command::Recover(args) = parse("recover db --from db-7").unwrap().command else {
+            panic!("another command");
+        };
+        let (cluster, pvc) = (cluster_without_quorum(), "db-7".to_owned());
+        let one_responds = statuses_at_indexes(&[Some(8), None, None]);
+        assert!(Recovery::from_retired_pvc(&cluster, &args, &one_responds, &pvc).is_err());
+
+        let none_responds = statuses_at_indexes(&[None, None, None]);
+        let recovery = Recovery::from_retired_pvc(&cluster, &args, &none_responds, &pvc).unwrap();
+        assert_eq!(
+            from_str::<Value>(&annotation_value(&recovery, &cluster)).unwrap(),
+            json!({ "from": "db-7", "discard": ["db-0", "db-1", "db-2"] })
+        );
+        assert!(
+            recovery
+                .describe(&cluster, &none_responds)
+                .contains("its PVC is retired")
+        );
     }
 
     #[test]

@@ -46,6 +46,10 @@ impl<E: Etcd> Executor<'_, E> {
                 self.create(observed, desired.archive_volume(&volume)?)
                     .await
             }
+            Step::DeleteArchiveVolume(preconditions) => {
+                self.delete::<PersistentVolumeClaim>(observed, &archiver_name, preconditions)
+                    .await
+            }
             Step::ExpandArchiveVolume(preconditions) => {
                 let spec = json!({ "resources": { "requests": { "storage": volume.size } } });
                 let change = with_preconditions(preconditions, json!({ "spec": spec }));

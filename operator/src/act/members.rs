@@ -9,11 +9,18 @@ use k8s_openapi::{
     },
     apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement},
 };
+use kube::ResourceExt;
 use planner::{
     desired::{Desired, certificates::Files},
     facts::{Facts, members::departing_members},
-    names::{CLUSTER, CLUSTER_UID, MEMBER, Names, RECORD, SERVING_LABEL, TEMPLATE_SINCE},
-    observed::Observed,
+    names::{
+        CLUSTER, CLUSTER_UID, EDITED_REVISION, MEMBER, Names, RECORD, SERVING_LABEL,
+        TEMPLATE_SINCE, WRITTEN_GENERATION,
+    },
+    observed::{
+        Observed,
+        member::{Drift, ObservedStatefulSet},
+    },
     step::{PodStep, RecordStep, SetStep, members::new_record},
 };
 use serde_json::{Value, json};
@@ -92,17 +99,21 @@ impl<E: Etcd> Executor<'_, E> {
                 let set = build_stateful_set(observed, desired, *member, serving, stopped)?;
                 self.create(observed, set).await
             }
-            SetStep::ReplaceSet { member, set } => {
-                let old_set = observed
-                    .members
-                    .get(member)
-                    .and_then(|member| member.stateful_set.as_ref());
-                let serving = old_set.is_some_and(|old_set| old_set.serving);
-                let stopped = old_set.is_some_and(|old_set| old_set.stopped);
-                let mut new_set = build_stateful_set(observed, desired, *member, serving, stopped)?;
+            SetStep::ReplaceSet { member, set } | SetStep::RevertSet { member, set } => {
+                let is_revert = matches!(step, SetStep::RevertSet { .. });
+                let mut new_set = build_replacement(observed, desired, *member, is_revert)?;
                 new_set.metadata.uid = Some(set.uid.clone());
                 new_set.metadata.resource_version = Some(set.resource_version.clone());
                 self.replace("change the StatefulSet", observed, &new_set)
+                    .await
+            }
+            SetStep::NoteSet { member, set } => {
+                let generation =
+                    stateful_set_of(observed, *member).map(|set| set.generation.to_string());
+                let metadata = json!({ "annotations": { WRITTEN_GENERATION: generation } });
+                let change = with_preconditions(set, json!({ "metadata": metadata }));
+                let name = observed.names.member(*member);
+                self.merge::<StatefulSet>("annotate the StatefulSet", observed, &name, change)
                     .await
             }
             SetStep::ServeSet { member, set } | SetStep::UnserveSet { member, set } => {
@@ -130,13 +141,19 @@ impl<E: Etcd> Executor<'_, E> {
         }
     }
 
+    /// Changes a part of the spec. `change` has preconditions, so the generation that it produces is known.
     async fn patch_stateful_set(
         &self,
         action: &str,
         observed: &Observed,
         member: i64,
-        change: Value,
+        mut change: Value,
     ) -> Result<Outcome, Error> {
+        // The rest of the spec stays, so an earlier hand edit must still show afterwards.
+        if let Some(set) = stateful_set_of(observed, member).filter(|set| !set.is_edited()) {
+            change["metadata"]["annotations"][WRITTEN_GENERATION] =
+                json!((set.generation + 1).to_string());
+        }
         self.merge::<StatefulSet>(action, observed, &observed.names.member(member), change)
             .await
     }
@@ -193,6 +210,44 @@ impl<E: Etcd> Executor<'_, E> {
     }
 }
 
+pub(super) fn stateful_set_of(observed: &Observed, member: i64) -> Option<&ObservedStatefulSet> {
+    observed.members.get(&member)?.stateful_set.as_ref()
+}
+
+/// Builds the StatefulSet that replaces a member's. It serves and runs if the old one does.
+fn build_replacement(
+    observed: &Observed,
+    desired: &Desired<'_>,
+    member: i64,
+    is_revert: bool,
+) -> Result<StatefulSet, Error> {
+    let old = stateful_set_of(observed, member)
+        .cloned()
+        .unwrap_or_default();
+    let mut set = build_stateful_set(observed, desired, member, old.serving, old.stopped)?;
+    // A revert is no update. With the old time, a template that was not edited also keeps its revision.
+    if is_revert && old.template.spec_hash == desired.template_id().spec_hash {
+        set = with_template_time(set, old.template_updated_at);
+    }
+
+    let has_pod = observed
+        .members
+        .get(&member)
+        .is_some_and(|member| member.pod.is_some());
+    let edited_now = match old.drift {
+        Drift::Edited(revision) => revision,
+        Drift::None | Drift::Unrecorded => None,
+    };
+    let edited = old.edited_revision.filter(|_| has_pod).or(edited_now);
+    let annotations = set.annotations_mut();
+    annotations.insert(
+        WRITTEN_GENERATION.to_owned(),
+        (old.generation + 1).to_string(),
+    );
+    annotations.extend(edited.map(|revision| (EDITED_REVISION.to_owned(), revision)));
+    Ok(set)
+}
+
 /// Builds a member's StatefulSet for a create or replace request. It mounts the WAL volume if the member has one.
 fn build_stateful_set(
     observed: &Observed,
@@ -202,6 +257,8 @@ fn build_stateful_set(
     stopped: bool,
 ) -> Result<StatefulSet, Error> {
     let mut set = desired.set(member, serving, stopped)?;
+    set.annotations_mut()
+        .insert(WRITTEN_GENERATION.to_owned(), "1".to_owned());
     let pod_spec = set
         .spec
         .as_mut()
@@ -213,18 +270,19 @@ fn build_stateful_set(
     }
     // Held settings are older than the canary's. With a later time, they would look like a change that was reverted.
     if desired.template_id().spec_hash == observed.template.spec_hash {
-        set = with_template_time(set, observed.now);
+        set = with_template_time(set, Some(observed.now));
     }
     let departing = departing_members(&Facts::of(observed));
     Ok(exclude_departing_members(set, &observed.names, &departing))
 }
 
 /// Annotates the pod template with the time at which it was written.
-fn with_template_time(mut set: StatefulSet, now: Timestamp) -> StatefulSet {
+fn with_template_time(mut set: StatefulSet, time: Option<Timestamp>) -> StatefulSet {
     let spec = set.spec.as_mut();
     if let Some(pod_metadata) = spec.and_then(|spec| spec.template.metadata.as_mut()) {
         let annotations = pod_metadata.annotations.get_or_insert_default();
-        annotations.insert(TEMPLATE_SINCE.to_owned(), now.to_string());
+        annotations.remove(TEMPLATE_SINCE);
+        annotations.extend(time.map(|time| (TEMPLATE_SINCE.to_owned(), time.to_string())));
     }
     set
 }

@@ -26,10 +26,11 @@ impl<E: Etcd> Executor<'_, E> {
             SharedStep::CreatePeerService => self.create(observed, desired.peer_service()?).await,
             SharedStep::ApplyPeerService => self.apply(observed, desired.peer_service()?).await,
             SharedStep::CreateClientService => {
-                self.create(observed, desired.initial_client_service()?)
-                    .await
+                Box::pin(self.create_client_service(observed, desired)).await
             }
-            SharedStep::ApplyClientService => self.apply(observed, desired.client_service()?).await,
+            SharedStep::ApplyClientService => {
+                Box::pin(self.change_client_service(observed, desired)).await
+            }
             SharedStep::CreateBudget(min_available) => {
                 self.create(observed, desired.disruption_budget(*min_available)?)
                     .await

@@ -91,6 +91,17 @@ impl<E: Etcd> Executor<'_, E> {
                 self.annotate_pvc(action, observed, *member, volume, annotations)
                     .await
             }
+            VolumeStep::ReinstateVolume { member, volume } => {
+                let annotations = json!({ RETIRED: null, RETIRED_BY: null });
+                self.annotate_pvc(
+                    "take the retired PVC back",
+                    observed,
+                    *member,
+                    volume,
+                    annotations,
+                )
+                .await
+            }
             VolumeStep::DeleteVolume { member, volume } => {
                 self.delete::<PersistentVolumeClaim>(observed, &names.member(*member), volume)
                     .await

@@ -13,17 +13,21 @@ use planner::{
     bucket::{Bucket, Entries},
     common::Kind,
     desired::{Desired, hash},
+    facts::{
+        Facts,
+        held::{PodKind, held_spec},
+    },
     metadata::{ObjectVersion, annotation, is_labelled},
     names::{
-        ARCHIVER_COMPONENT, BACKUP_OF_LABEL, COMPONENT, DESIRED_HASH_ANNOTATION, Names,
-        PLAN_VOLUME, RESTORE, TASK_COMPONENT, TEMPLATE_HASH, UNDO_OF_LABEL,
+        ARCHIVE_VOLUME, ARCHIVER_COMPONENT, BACKUP_OF_LABEL, COMPONENT, DESIRED_HASH_ANNOTATION,
+        Names, PLAN_VOLUME, REPOSITORY, RESTORE, TASK_COMPONENT, TEMPLATE_HASH, UNDO_OF_LABEL,
     },
     observed::{
         Observed,
         access::Password,
-        backups::{Backups, PlanVolume, Progress, StagedMember, Task},
+        backups::{Backups, HeldArchive, PlanVolume, Progress, StagedMember, Task},
         member::{Volume, parse_pvc},
-        pod::{parse_pod, parse_task_result},
+        pod::{lacks_server_image, parse_pod, parse_task_result},
     },
 };
 use serde::de::DeserializeOwned;
@@ -87,7 +91,7 @@ pub(crate) async fn read_backups(
                 Task {
                     pod: parse_pod(pod),
                     ended: parse_task_result(pod),
-                    plan_volume: find_plan_volume(pod),
+                    plan_volume: find_pvc(pod, PLAN_VOLUME),
                 },
             )
         })
@@ -128,42 +132,104 @@ pub(crate) async fn read_backups(
         backups.plan_volumes = list_plan_volumes(client, names).await?;
     }
 
+    let deployment = deployments.iter().find(|deployment| {
+        deployment.name_any() == names.archiver() && is_labelled(&deployment.metadata, names)
+    });
+    backups.archiver_repository =
+        deployment.and_then(|deployment| annotation(&deployment.metadata, REPOSITORY));
+    backups.lacks_image = pods_of(pods, names, ARCHIVER_COMPONENT).any(lacks_server_image);
+    let held = held_spec(&Facts::of(observed), PodKind::Backup).map(Box::new);
+    let desired = desired.with_held(held.as_deref());
+
+    let backups = &mut observed.backups;
     let mut desired_archiver = Deployment::default();
-    let mut archive_pvc = None;
+
     if let Some(backup) = &desired.spec.backup {
         let password = observed.root_password.as_ref().filter(|_| !names.uses_tls);
         (backups.secrets, backups.missing_secret) =
             hash_and_check_secrets(client, names, backup, password).await?;
+        // A new pod has the new CA for sure, and no connection with an old certificate.
+        if names.tls_mode().has_certificates() {
+            let pki = &observed.pki;
+            let cas = [pki.newest_published_client_ca(), pki.archiver_issuer()];
+            backups.secrets = hash(&json!([backups.secrets, cas]));
+        }
         desired_archiver =
             desired.archiver_deployment(backup, &backups.secrets, desired.spec.hibernated)?;
-        // If the spec gives a size, the operator creates the archive's PVC, and so must observe it.
-        if backup
-            .volume
-            .as_ref()
-            .is_some_and(|volume| volume.size.is_some())
-        {
-            let api: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &names.namespace);
-            let pvc = read(
-                "read the PVC of the archive",
-                api.get_opt(&names.archiver()),
-            )
-            .await?
-            .filter(|pvc| pvc.labels().get(BACKUP_OF_LABEL) == Some(&names.cluster));
-            backups.volume = pvc.as_ref().map(|pvc| parse_pvc(pvc, &names.uid));
-            archive_pvc = pvc;
+    }
+
+    record_archiver(names, deployment, pods, desired_archiver, backups);
+    read_archive_volumes(client, pods, observed).await
+}
+
+/// Reads the PVC that the spec names for the archive, and each PVC that a running pod mounts as its archive.
+async fn read_archive_volumes(
+    client: &Client,
+    pods: &[Pod],
+    observed: &mut Observed,
+) -> Result<(), Error> {
+    let names = observed.names.clone();
+    let spec = observed
+        .spec
+        .backup
+        .as_ref()
+        .and_then(|backup| backup.volume.clone());
+    let desired = spec
+        .as_ref()
+        .map(|spec| spec.claim_name.clone().unwrap_or_else(|| names.archiver()));
+    let mut holders: BTreeMap<String, Vec<&Pod>> = desired
+        .iter()
+        .map(|pvc| (pvc.clone(), Vec::new()))
+        .collect();
+    for pod in pods.iter().filter(|pod| is_labelled(&pod.metadata, &names)) {
+        let is_holder = pod.metadata.deletion_timestamp.is_none()
+            && pod
+                .spec
+                .as_ref()
+                .is_some_and(|spec| spec.node_name.is_some());
+        if let Some(pvc) = find_pvc(pod, ARCHIVE_VOLUME).filter(|_| is_holder) {
+            holders.entry(pvc).or_default().push(pod);
         }
     }
 
-    record_archiver(names, &deployments, pods, desired_archiver, backups);
-    if let Some(archive_pvc) = archive_pvc {
-        observed.check_common_metadata(Kind::PersistentVolumeClaim, &archive_pvc.metadata);
+    let api: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &names.namespace);
+    for (name, pods) in holders {
+        let pvc = read("read the PVC of the archive", api.get_opt(&name)).await?;
+        let is_deleted = pvc
+            .as_ref()
+            .is_some_and(|pvc| pvc.metadata.deletion_timestamp.is_some());
+        if is_deleted && !pods.is_empty() {
+            let is_archiver = |pod: &&Pod| {
+                pod.labels()
+                    .get(COMPONENT)
+                    .is_some_and(|label| label == ARCHIVER_COMPONENT)
+            };
+            observed.backups.held_archive = Some(HeldArchive {
+                name: name.clone(),
+                is_held_by_archiver: pods.iter().any(is_archiver),
+                pods: pods.iter().map(|pod| pod.name_any()).collect(),
+            });
+        }
+        if desired.as_ref() != Some(&name) {
+            continue;
+        }
+        observed.backups.is_archive_missing = is_deleted || pvc.is_none();
+        // If the spec gives a size, the operator creates the PVC.
+        let is_managed = spec.as_ref().is_some_and(|spec| spec.size.is_some());
+        if let Some(pvc) = pvc
+            .filter(|pvc| is_managed && pvc.labels().get(BACKUP_OF_LABEL) == Some(&names.cluster))
+        {
+            observed.backups.volume = Some(parse_pvc(&pvc, &names.uid));
+            observed.check_common_metadata(Kind::PersistentVolumeClaim, &pvc.metadata);
+        }
     }
     Ok(())
 }
 
-fn find_plan_volume(pod: &Pod) -> Option<String> {
+/// The PVC that a pod mounts as the volume with this name.
+fn find_pvc(pod: &Pod, name: &str) -> Option<String> {
     let volumes = pod.spec.as_ref()?.volumes.as_ref()?;
-    let volume = volumes.iter().find(|volume| volume.name == PLAN_VOLUME)?;
+    let volume = volumes.iter().find(|volume| volume.name == name)?;
     Some(volume.persistent_volume_claim.as_ref()?.claim_name.clone())
 }
 
@@ -196,7 +262,7 @@ async fn list_plan_volumes(
 /// Records the archiver's Deployment, and its pod with the desired template.
 fn record_archiver(
     names: &Names,
-    deployments: &[Deployment],
+    deployment: Option<&Deployment>,
     pods: &[Pod],
     desired_archiver: Deployment,
     backups: &mut Backups,
@@ -208,9 +274,6 @@ fn record_archiver(
             deployment.spec.as_ref().and_then(|spec| spec.replicas),
         )
     };
-    let deployment = deployments.iter().find(|deployment| {
-        deployment.name_any() == names.archiver() && is_labelled(&deployment.metadata, names)
-    });
     backups.archiver = deployment.map(|deployment| {
         let is_up_to_date = hash_and_replicas(deployment) == hash_and_replicas(&desired_archiver);
         (ObjectVersion::of(&deployment.metadata), is_up_to_date)
@@ -220,12 +283,14 @@ fn record_archiver(
     let desired_template_hash = desired_archiver
         .spec
         .and_then(|spec| annotation(&spec.template.metadata?, TEMPLATE_HASH));
-    let current_pods = pods_of(pods, names, ARCHIVER_COMPONENT)
+    let (current_pods, outdated_pods): (Vec<_>, Vec<_>) = pods_of(pods, names, ARCHIVER_COMPONENT)
         .map(parse_pod)
-        .filter(|pod| {
-            !pod.deleting && Some(&pod.template.full_hash) == desired_template_hash.as_ref()
-        });
-    backups.archiver_pod = current_pods.max_by_key(|pod| (pod.ready, pod.created));
+        .filter(|pod| !pod.deleting)
+        .partition(|pod| Some(&pod.template.full_hash) == desired_template_hash.as_ref());
+    backups.runs_outdated_archiver = outdated_pods.iter().any(|pod| pod.running);
+    backups.archiver_pod = current_pods
+        .into_iter()
+        .max_by_key(|pod| (pod.ready, pod.created));
 }
 
 /// The cluster's pods of one component.

@@ -8,15 +8,19 @@ use k8s_openapi::api::{
     discovery::v1::EndpointSlice,
     networking::v1::NetworkPolicy,
 };
-use kube::{Api, Client, ResourceExt, api::ListParams, core::Selector};
+use kube::{
+    Api, Client, ResourceExt,
+    api::{ListParams, Patch, PatchParams},
+    core::Selector,
+};
 use planner::{
-    desired::migration::{describe_service, pod_names_slice},
-    names::Side,
-    observed::{Observed, certificates::text},
+    desired::migration::{describe_service, pod_names, pod_names_slice},
+    names::{Names, Side},
+    observed::{Observed, certificates::text, migration::ObservedMigration},
 };
 
 use super::{certificates::describe_error, read};
-use crate::{Error, etcd::Etcd};
+use crate::{Error, act::api::MANAGER, etcd::Etcd};
 
 /// Fills in `observed.migration`. The follower is asked first: a step follows from its vote and from the objects, and
 /// a vote that is newer than the objects could miss that the source was started again.
@@ -81,6 +85,7 @@ pub(super) async fn read_migration<E: Etcd>(
     }
 
     if source.follower.is_some() && phase != Some(MigrationPhase::CuttingOver) {
+        try_pod_names(&slices, &observed.names, &migrate, source).await?;
         let policies: Api<NetworkPolicy> = Api::namespaced(client.clone(), &namespace);
         source.policies = read(
             "list NetworkPolicies",
@@ -92,6 +97,49 @@ pub(super) async fn read_migration<E: Etcd>(
     if migrate.uses_tls() && observed.migration.follower.is_some() {
         observed.migration.certificate_problem =
             find_certificate_problem(client, observed, &migrate).await?;
+    }
+    Ok(())
+}
+
+/// Records which EndpointSlices the API server would refuse, by a dry run. They are written only after the point of no
+/// return, and OpenShift admits an address of the service network only with a right of its own.
+async fn try_pod_names(
+    slices: &Api<EndpointSlice>,
+    names: &Names,
+    migrate: &Migrate,
+    source: &mut ObservedMigration,
+) -> Result<(), Error> {
+    // The client Service is created just before the fence. Until then, any address of the service network will do.
+    let described = source.services.values().filter_map(describe_service);
+    let other_addresses = described
+        .filter(|service| !service.headless)
+        .filter_map(|service| service.cluster_ip);
+    let Some(address) = source
+        .client_addresses
+        .iter()
+        .cloned()
+        .chain(other_addresses)
+        .next()
+    else {
+        return Ok(());
+    };
+    let parameters = PatchParams::apply(MANAGER).force().dry_run();
+    let first_pod = [format!("{}-0", migrate.stateful_set)];
+    for (name, found) in &mut source.pod_names {
+        let Some(service) = source.services.get(name).filter(|_| found.is_ok()) else {
+            continue;
+        };
+        let slice = Patch::Apply(pod_names(names, service, &first_pod, &address)?);
+        let slice_name = pod_names_slice(name);
+        match read(
+            "write an EndpointSlice in a dry run",
+            slices.patch(&slice_name, &parameters, &slice),
+        )
+        .await
+        {
+            Err(error) if error.refusal_reason().is_some() => *found = Err(error.to_string()),
+            result => drop(result?),
+        }
     }
     Ok(())
 }

@@ -22,7 +22,6 @@ use planner::{
     observed::{
         Budget, Observed, Policy,
         member::{find_wal_pvc, parse_pvc, parse_record, parse_stateful_set},
-        pod::parse_pod,
     },
 };
 use serde_json::json;
@@ -182,7 +181,8 @@ impl Objects {
     fn infer_settings(&self, names: &Names, observed: &mut Observed) {
         let stateful_sets = filter_by_cluster_uid(&self.stateful_sets, names);
         let volumes = filter_by_cluster_uid(&self.volumes, names);
-        observed.status.requests = resource_requests(&observed.status, &stateful_sets);
+        observed.status.requests =
+            resource_requests(&observed.spec, &observed.status, &stateful_sets);
         observed.status.lease_checkpoints = true;
 
         let identity = volumes
@@ -260,7 +260,7 @@ impl Objects {
         for pod in filter_by_cluster_uid(&self.member_pods, names) {
             if let Some(number) = member_of_pod(pod, names) {
                 let member = observed.members.entry(number).or_default();
-                member.pod = Some(parse_pod(pod));
+                member.record_pod(pod);
                 observed.pki.record_pod(number, &pod.metadata);
             }
         }
@@ -314,6 +314,11 @@ fn record_service(
     if name == desired.names.peer_service() {
         observed.peer_service = Some(has_desired_fields(service, &desired.peer_service()?));
     } else if name == desired.names.client_service() {
+        let selector = service
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.selector.as_ref());
+        observed.does_service_select_members = selector == Some(&desired.names.serving_selector());
         observed.client_service = Some(has_desired_fields(service, &desired.client_service()?));
     }
     Ok(())

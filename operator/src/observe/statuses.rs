@@ -1,6 +1,6 @@
 //! Queries the members for their status and for the state of their cluster.
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use planner::{
     etcd::{Alarm, CallError, StatusReport},
     observed::Observed,
@@ -24,7 +24,7 @@ pub(super) async fn fetch_statuses<E: Etcd>(
     join_all(requests).await
 }
 
-/// Records the members' statuses, and queries the member list, authentication, alarms and compaction.
+/// Records the members' statuses, tries a write, and queries the member list, authentication, alarms and compaction.
 pub(super) async fn query_cluster<E: Etcd>(
     etcd: &E,
     observed: &mut Observed,
@@ -45,7 +45,17 @@ pub(super) async fn query_cluster<E: Etcd>(
     if addresses.is_empty() {
         return;
     }
-    observed.member_list = with_timeout(etcd.members(&addresses)).await.ok();
+    let writes = observed
+        .writable_members()
+        .map(|(number, address, timeout)| async move {
+            (number, with_timeout(etcd.try_write(address, timeout)).await)
+        });
+    let (writes, member_list) =
+        join(join_all(writes), with_timeout(etcd.members(&addresses))).await;
+    observed.member_list = member_list.ok();
+    for (number, write) in writes {
+        observed.members.entry(number).or_default().write = Some(write);
+    }
     // TLS is about to be switched off. With authentication enabled, the operator would then be unable to log in.
     if observed.names.uses_tls && observed.spec.tls.enabled == Some(false) {
         observed.is_auth_enabled = with_timeout(etcd.is_auth_enabled(&addresses)).await.ok();

@@ -10,6 +10,7 @@ use planner::{
     observed::{Observed, pod::OUT_OF_MEMORY_ADVICE},
     recovery::report::recovery_message,
     sites::migration::helm_advice,
+    status::no_effect::reported_settings,
     step::{EtcdStep, PodStep, SetStep, Step, VolumeStep, migration::MigrationStep},
 };
 
@@ -96,6 +97,7 @@ impl<E: Etcd> Context<E> {
                 .await;
         }
 
+        self.announce_unused_settings(observed, status).await;
         self.announce_out_of_memory(observed, status).await;
         self.announce_defragmentation(observed, status).await;
         self.announce_tls(observed, status).await;
@@ -117,6 +119,16 @@ impl<E: Etcd> Context<E> {
         }
 
         self.announce_readiness(observed, status).await;
+    }
+
+    /// Publishes an event when the list of annotations and fields without effect has changed.
+    async fn announce_unused_settings(&self, observed: &Observed, status: &EtcdClusterStatus) {
+        if let Some(note) = reported_settings(status)
+            && reported_settings(&observed.status) != Some(note)
+        {
+            self.publish_event(observed, EventType::Warning, "NoEffect", "Observe", note)
+                .await;
+        }
     }
 
     /// Publishes an event when a migration reaches a phase. The condition `Stalled` reports a failed cut-over.

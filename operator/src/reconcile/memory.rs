@@ -3,12 +3,13 @@
 use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 
 use crds::status::LogEntry;
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use planner::{
     desired::TemplateId,
     etcd::{Alarm, Hash},
     message::Reason,
     observed::{DeferredStep, Failure, Observed},
+    plan::{Plan, deadline::Wait},
     step::{EtcdStep, Step},
     time::backoff,
 };
@@ -19,6 +20,10 @@ use crate::Error;
 const STEP_BACKOFF: Duration = Duration::from_secs(10);
 /// Maximum backoff of such a step.
 const MAX_STEP_BACKOFF: Duration = Duration::from_secs(300);
+
+/// A wait that no plan has had for this long is over. A shorter pause does not count, so that a member that keeps
+/// crashing does not start its waits again and again.
+const WAIT_MEMORY: SignedDuration = SignedDuration::from_mins(2);
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClusterState {
@@ -37,6 +42,10 @@ pub(super) struct ClusterState {
     last_seen: Option<LogEntry>,
     /// For each member without a pod: the pod template, and since when the pod is missing.
     pod_missing_since: BTreeMap<i64, (TemplateId, Timestamp)>,
+    /// For each recent wait, by its key: when it began, and when a plan last had it. `None` before the first plan.
+    waits: Option<BTreeMap<String, (Timestamp, Timestamp)>>,
+    /// Since when the cluster's objects cannot be read.
+    pub unreadable_since: Option<Timestamp>,
     /// The rule of the planner that decided last.
     pub rule: &'static str,
     /// The number of consecutive failed reconciliations.
@@ -56,7 +65,15 @@ impl ClusterState {
             self.generation = observed.generation;
             // The new spec may fix the cause, so retry at once.
             self.deferred.clear();
+            self.waits.iter_mut().for_each(BTreeMap::clear);
         }
+        self.unreadable_since = None;
+        observed.waits = self.waits.as_ref().map(|waits| {
+            waits
+                .iter()
+                .map(|(key, (since, _))| (key.clone(), *since))
+                .collect()
+        });
         observed.deferred.clone_from(&self.deferred);
 
         // While new hashes are being computed, use the previous ones, because acting on them takes several passes. They
@@ -92,9 +109,19 @@ impl ClusterState {
         }
     }
 
-    pub fn record_success(&mut self, step: &Step) {
+    /// Records what a plan waits for. A plan that rests ends all waits.
+    pub fn record_wait(&mut self, wait: Option<&Wait>, now: Timestamp) {
+        let waits = self.waits.get_or_insert_default();
+        waits.retain(|_, (_, last)| wait.is_some() && now.duration_since(*last) < WAIT_MEMORY);
+        waits.extend(wait.map(|wait| (wait.key.clone(), (wait.since, now))));
+    }
+
+    pub fn record_success(&mut self, plan: &Plan) {
         self.failure = None;
-        self.deferred.remove(step.key().as_ref());
+        self.deferred.remove(plan.step.key().as_ref());
+        if let Some((waits, wait)) = self.waits.as_mut().zip(plan.wait.as_ref()) {
+            waits.remove(&wait.key);
+        }
     }
 
     /// Records a step that was not possible yet. That is not a failure.

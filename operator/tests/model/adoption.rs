@@ -8,7 +8,7 @@ use crate::model::{
         Action, Expect, SpecEdit, annotate_to_adopt_pvcs, create_cluster_with_replicas,
         spec_with_replicas,
     },
-    simulation::{Simulation, paused_clock_runtime},
+    simulation::{Simulation, paused_clock_runtime, run_scenario},
 };
 
 #[test]
@@ -87,4 +87,17 @@ fn pvcs_are_deleted_with_the_cluster_if_configured() {
         &scenario,
         FaultPoints::every_write_after_steps(1),
     );
+}
+
+/// The deletion of the CRD passes no admission policy.
+#[test]
+fn protected_cluster_keeps_its_pvcs_if_it_is_deleted_anyway() {
+    let mut spec = spec_with_replicas(1);
+    spec.storage.retain.on_delete = RetainPolicy::Delete;
+    spec.deletion_protection = true;
+    run_scenario(&vec![
+        Action::CreateCluster(spec.clone()).then_wait_for(Expect::Ready),
+        Action::DeleteCluster.then_wait_for(Expect::NoCluster),
+        Action::CreateCluster(spec).then_wait_for(Expect::Stalled("AdoptionRequired")),
+    ]);
 }

@@ -364,6 +364,12 @@ impl Store {
     fn apply(&mut self, key: &Key, mut desired: Value, manager: &str, force: bool) -> ApiResponse {
         let Some(object) = self.objects.get(key) else {
             let (plural, namespace, _) = key;
+            let mut applied = desired.clone();
+            convert_keyed_lists_to_maps(&mut applied);
+            let mut paths = BTreeSet::new();
+            collect_leaf_paths(&applied, "", &mut paths);
+            self.applied_fields
+                .insert((key.clone(), manager.to_owned()), paths);
             return self.create(plural, namespace, desired);
         };
         if let Some(refusal) = check_preconditions(object, &desired["metadata"]) {
@@ -408,6 +414,11 @@ impl Store {
                     parent.remove(&field.replace("~1", "/").replace("~0", "~"));
                 }
             }
+        }
+
+        // The selector of a Service is one value.
+        if key.0 == "services" && desired["spec"]["selector"].is_object() {
+            object["spec"]["selector"] = Value::Null;
         }
 
         // Merge, and turn the keyed lists back into arrays.
@@ -665,10 +676,15 @@ impl Service<Request<Body>> for ModelApi {
             let description = format!("{} {path}", head.method);
             let fault_kind = {
                 let mut world = world.lock();
-                world
-                    .used_permissions
-                    .insert(required_permission(&head.method, &path));
-                world.count_call_and_get_fault(is_write, &description)
+                let permission = required_permission(&head.method, &path);
+                let is_forbidden = world.refused_permissions.contains(&permission);
+                world.used_permissions.insert(permission);
+                let fault_kind = world.count_call_and_get_fault(is_write, &description);
+                if is_forbidden {
+                    FaultKind::Refuse(403)
+                } else {
+                    fault_kind
+                }
             };
 
             let serve = || {
@@ -713,6 +729,7 @@ impl Service<Request<Body>> for ModelApi {
                 FaultKind::None => serve(),
                 FaultKind::Refuse(code) => {
                     let reason = match code {
+                        403 => "Forbidden",
                         409 => "Conflict",
                         429 => "TooManyRequests",
                         _ => "InternalError",

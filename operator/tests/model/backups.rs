@@ -15,9 +15,9 @@ use crate::model::{
     CLUSTER_NAME,
     faults::{FaultPoints, assert_survives_faults, sample_delays},
     scenario::{
-        Action, Expect, PASSES_IN_5_MINUTES, PASSES_TO_MAKE_PROGRESS, PASSES_TO_REPLACE_EACH_CA,
-        PASSES_TO_STAY_STABLE, PASSES_TO_SYNC_STATUS, Scenario, ScenarioStep, SpecEdit,
-        spec_with_replicas,
+        Action, Expect, PASSES_IN_5_MINUTES, PASSES_TO_MAKE_PROGRESS, PASSES_TO_REACT,
+        PASSES_TO_REPLACE_EACH_CA, PASSES_TO_ROTATE_CA, PASSES_TO_STAY_STABLE,
+        PASSES_TO_SYNC_STATUS, Scenario, ScenarioStep, SpecEdit, spec_with_replicas,
     },
     simulation::{run_scenario, try_run_scenario},
     world::{
@@ -1203,7 +1203,7 @@ fn an_upgrade_waits_for_its_backup() {
 
     let neglect = vec![
         Action::ChangeWorld(|world| world.skip_days(1))
-            .then_wait_for(Expect::Stalled("NoProgress")),
+            .then_wait_for(Expect::Stalled("AwaitingBackup")),
         Action::ChangeWorld(retry).then_wait_for(Expect::Ready),
     ];
     run_scenario(&[blocked_upgrade, neglect].concat());
@@ -1327,4 +1327,36 @@ fn cluster_that_is_rebuilt_from_its_archive_repeats_no_restore() {
         WAIT_UNTIL_SETTLED,
     ];
     assert_eq!(count_cluster_starts(&scenario).restored, 2);
+}
+
+#[test]
+fn archiver_restarts_for_new_ca_and_for_its_certificate() {
+    let mut spec = backup_spec_with_replicas(1);
+    spec.tls.enabled = Some(true);
+    spec.tls.client.bundle_grace = "0s".into();
+    let generation_after = |steps: Scenario| {
+        let world = world_after(&scenario_with_backups(spec.clone(), steps));
+        object_or_null(&world, "deployments", "db-backup")["metadata"]["generation"]
+            .as_i64()
+            .unwrap()
+    };
+    let rotation = vec![
+        Action::AnnotateRotateCa("1").then_continue(),
+        Action::ReconcileTimes(PASSES_TO_ROTATE_CA).then_wait_for(BACKUP_IS_HEALTHY),
+    ];
+    assert_eq!(generation_after(rotation), generation_after(vec![]) + 2);
+}
+
+#[test]
+fn annotation_without_effect_causes_one_event() {
+    let steps = vec![
+        Action::SetAnnotation("cairn.dev/take-archiv", "1").then_continue(),
+        Action::ReconcileTimes(PASSES_TO_REACT).then_wait_for(Expect::Ready),
+    ];
+    let world = world_after(&scenario_with_backups(backup_spec_with_replicas(1), steps));
+    let notes = event_notes(&world, "NoEffect");
+    assert!(
+        matches!(&notes[..], [note] if note.contains("cairn.dev/take-archiv ")),
+        "{notes:?}"
+    );
 }

@@ -15,7 +15,7 @@ use crate::model::{
     },
     faults::{FaultPoints, assert_survives_faults},
     scenario::{
-        Action, Expect, HIBERNATE, PASSES_IN_5_MINUTES, PASSES_IN_50_MINUTES, PASSES_TO_REACT,
+        Action, Expect, HIBERNATE, PASSES_IN_5_MINUTES, PASSES_TO_REACT, PASSES_TO_STAY_STABLE,
         Scenario, ScenarioStep, annotate_to_adopt_pvcs, create_cluster_with_replicas,
         spec_with_replicas,
     },
@@ -230,9 +230,8 @@ fn wait_for_an_object_that_never_goes_needs_action() {
     run_scenario(&vec![
         create_cluster_with_replicas(1),
         stuck_service.then_continue(),
-        Action::ReconcileTimes(PASSES_IN_50_MINUTES).then_wait_for(is_patient),
-        Action::ReconcileTimes(2 * PASSES_IN_5_MINUTES)
-            .then_wait_for(Expect::Stalled("NoProgress")),
+        Action::ReconcileTimes(PASSES_TO_STAY_STABLE).then_wait_for(is_patient),
+        Action::ReconcileTimes(PASSES_IN_5_MINUTES).then_wait_for(Expect::Stalled("NoProgress")),
     ]);
 }
 

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, fs, path::Path};
 
-use crds::cluster::{ExtraArg, Services};
+use crds::cluster::{ExtraArg, ServiceType, Services};
 use kube::Client;
 use operator::kind;
 use planner::names::DEFRAGMENT;
@@ -73,6 +73,7 @@ pub fn scenarios_with_all_requests() -> Vec<Scenario> {
     let change_service_storage_and_policy: SpecEdit = |spec| {
         let labels = &mut spec.services.client.labels;
         labels.insert("a".into(), "b".into());
+        spec.services.client.r#type = ServiceType::LoadBalancer;
         spec.storage.size.0 = "16Gi".into();
         spec.network_policy.egress_to = vec![same_namespace()];
     };
@@ -182,4 +183,16 @@ fn chart_grants_exactly_the_used_permissions() {
         "granted, and no scenario in {} uses it: {unused:#?}",
         file!()
     );
+}
+
+/// OpenShift enables `OwnerReferencesPermissionEnforcement`: a change of owners needs the right to delete.
+#[test]
+fn each_kind_that_gets_an_owner_may_be_deleted() {
+    let granted = granted_permissions();
+    for (plural, _) in OBJECTS_OF_CLUSTER {
+        let may_delete = granted
+            .iter()
+            .any(|(_, resource, verb)| resource == plural && verb == "delete");
+        assert!(may_delete, "{plural}");
+    }
 }

@@ -18,6 +18,7 @@ use planner::{
 };
 
 use crate::model::{
+    backups::{backup_spec_with_replicas, scenario_with_backups},
     faults::{FaultPoints, assert_survives_faults},
     operator_settings,
     scenario::{
@@ -1043,4 +1044,35 @@ fn status_wipe_during_update_converges() {
         ];
         run_scenario(&scenario);
     }
+}
+
+#[test]
+fn new_default_server_image_reaches_archiver_after_members() {
+    let archiver = |sim: &Simulation| {
+        let deployments = sim.world.lock().store.list_objects("deployments");
+        deployments[0]["spec"]["template"]["spec"]["containers"][0].to_string()
+    };
+    let keep_daily: SpecEdit = |spec| spec.backup.as_mut().unwrap().keep.daily = Some(7);
+    let wait = || Action::ReconcileTimes(PASSES_TO_STAY_STABLE).then_wait_for(Expect::Ready);
+    paused_clock_runtime().block_on(async {
+        let mut sim = Simulation::new();
+        sim.run_steps(&scenario_with_backups(backup_spec_with_replicas(1), vec![]))
+            .await;
+        let uids_before = pod_uids(&sim);
+        install_operator(&mut sim, "elsewhere/cairn");
+        sim.run_steps(&vec![wait()]).await;
+        assert_eq!(pod_uids(&sim), uids_before);
+
+        sim.run_steps(&vec![Action::EditSpec(keep_daily).then_continue(), wait()])
+            .await;
+        let container = archiver(&sim);
+        assert!(container.contains("--keep-daily=7") && !container.contains("elsewhere"));
+
+        sim.run_steps(&vec![
+            Action::SetAnnotation(RESTART, "1").then_continue(),
+            wait(),
+        ])
+        .await;
+        assert!(archiver(&sim).contains("elsewhere/cairn"));
+    });
 }

@@ -346,7 +346,7 @@ fn unschedulable_new_member_blocks_restarts() {
         let budgets = world.store.list_objects("poddisruptionbudgets");
         assert_eq!(budgets[0]["spec"]["minAvailable"], 2);
         let condition = world.condition(condition::STALLED);
-        let hint = "set spec.replicas back to 3";
+        let hint = "set spec.replicas to 3";
         assert!(condition.message.contains(hint), "{}", condition.message);
         assert!(world.try_evict("db-1-0"));
     }

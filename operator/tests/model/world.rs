@@ -20,7 +20,9 @@ mod queries;
 mod servers;
 pub mod sites;
 pub mod source;
+pub mod truth;
 pub mod version;
+pub mod writes;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -122,6 +124,8 @@ pub struct PodProcess {
     etcd_version: Number,
     /// Its database quota, in MiB.
     quota: u64,
+    /// Whether it must audit each change, and its collector does not answer.
+    is_audit_blocked: bool,
 }
 
 /// A running calculation of key hashes for the members at `addresses`, caused by `alarms`. The result is fixed when the
@@ -186,6 +190,14 @@ pub struct World {
     pub unattachable_pvcs: BTreeSet<String>,
     /// A permanent refusal by the API server: whether it refuses this body for this resource.
     pub refusal_predicate: Option<fn(&str, &Value) -> bool>,
+    /// The kinds of request that the API server refuses for good, reads included.
+    pub refused_permissions: BTreeSet<Permission>,
+    /// The nearly full volumes, by the UID of their PVC, with the size at which each became full.
+    full_volumes: BTreeMap<String, Value>,
+    /// The server image and the version of an upgraded operator.
+    pub operator_upgrade: Option<(&'static str, &'static str)>,
+    /// Where the acknowledged writes are. Only a world with a client has this, and the stricter rules that go with it.
+    pub truth: Option<truth::Truth>,
     /// The delay of the StatefulSet controller when it scales to zero, in ticks.
     pub scale_down_lag_ticks: u64,
     /// The tick at which each StatefulSet was scaled to zero, by UID.
@@ -335,14 +347,22 @@ impl World {
             self.tick_cluster(id);
         }
         self.check_invariants();
+        self.tick_truth();
     }
 
     /// Raises the alarms of an etcd cluster, and advances its version once all members run.
     fn tick_cluster(&mut self, id: u64) {
+        self.keep_low_space_alarm(id);
         let quotas = self.quotas(id);
+        // Only a write raises the alarm of the quota.
+        let has_writes = self
+            .truth
+            .as_ref()
+            .is_none_or(|truth| !truth.is_client_idle);
         let cluster = self.clusters.get_mut(&id).unwrap();
         let voter_quotas = cluster
             .voters()
+            .filter(|_| has_writes)
             .filter_map(|voter| Some((voter, *quotas.get(&voter)?)))
             .collect();
         cluster.databases.tick(voter_quotas);
@@ -368,7 +388,11 @@ impl World {
             .filter_map(|object| object["metadata"]["uid"].as_str())
             .collect();
         let pods = self.store.list_objects("pods");
-        let mounted_pvcs: BTreeSet<String> = pods.iter().flat_map(|pod| pvcs_of(pod)).collect();
+        // Only a pod that is on a node protects its PVCs.
+        let holders = pods
+            .iter()
+            .filter(|pod| self.truth.is_none() || pod["spec"]["nodeName"].is_string());
+        let mounted_pvcs: BTreeSet<String> = holders.flat_map(|pod| pvcs_of(pod)).collect();
 
         let mut garbage = Vec::new();
         for (key, object) in &self.store.objects {
@@ -414,11 +438,14 @@ impl World {
         for statefulset in self.store.list_objects("statefulsets") {
             let pod_name = format!("{}-0", string_of(&statefulset["metadata"]["name"]));
             let has_pod = self.store.pod(&pod_name).is_some();
-            let status = json!({
-                "observedGeneration": statefulset["metadata"]["generation"],
+            let mut status = json!({ "observedGeneration": statefulset["metadata"]["generation"],
                 "replicas": u8::from(has_pod),
             });
             let statefulset_name = string_of(&statefulset["metadata"]["name"]);
+            let revision = self.revision_of(&statefulset);
+            if let Some(revision) = &revision {
+                status["updateRevision"] = json!(revision);
+            }
             self.store
                 .set_status("statefulsets", &statefulset_name, status);
 
@@ -428,9 +455,10 @@ impl World {
                 self.scaled_down_at.remove(&uid);
             }
             match statefulset["spec"]["replicas"].as_i64() {
-                // Only this case goes on to create the pod.
-                Some(1) if !has_pod => {}
-                Some(1) => continue,
+                // Only this case goes on to create the pod. The further pods of a set that a user has scaled up could
+                // not lock the volume, and are left out.
+                Some(1..) if !has_pod => {}
+                Some(1..) => continue,
                 Some(0) => {
                     self.note_stop(&pod_name);
                     let since = *self.scaled_down_at.entry(uid).or_insert(self.tick);
@@ -455,6 +483,9 @@ impl World {
             }
             let mut metadata = template["metadata"].clone();
             metadata["name"] = json!(pod_name);
+            if let Some(revision) = revision {
+                metadata["labels"]["controller-revision-hash"] = json!(revision);
+            }
             metadata["ownerReferences"] = json!([{
                 "apiVersion": "apps/v1", "kind": "StatefulSet", "controller": true,
                 "name": statefulset["metadata"]["name"], "uid": statefulset["metadata"]["uid"],
@@ -463,6 +494,14 @@ impl World {
             pod["spec"]["nodeName"] = json!(self.schedule(&pod));
             self.store.create("pods", NAMESPACE, pod);
         }
+    }
+
+    /// The name of a StatefulSet's template. Only the enumeration pays for it.
+    fn revision_of(&self, statefulset: &Value) -> Option<String> {
+        self.truth.as_ref()?;
+        let mut hasher = std::hash::DefaultHasher::new();
+        std::hash::Hash::hash(&statefulset["spec"]["template"], &mut hasher);
+        Some(std::hash::Hasher::finish(&hasher).to_string())
     }
 
     /// Stops the members that have learned of their removal. They do not restart.

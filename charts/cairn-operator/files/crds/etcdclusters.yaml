@@ -1704,8 +1704,8 @@ spec:
               deletionProtection:
                 default: false
                 description: >-
-                  Makes the API server refuse to delete this object. This needs the operator's
-                  chart to be installed with deletionProtection.
+                  Makes the API server refuse to delete this object and its namespace, by
+                  admission policies that are installed with the CRDs.
                 type: boolean
               etcd:
                 default:
@@ -3873,8 +3873,8 @@ spec:
                         type: object
                       loadBalancerClass:
                         description: >-
-                          Implementation of the load balancer. Kubernetes refuses a change while the type
-                          is LoadBalancer.
+                          Implementation of the load balancer. A change replaces the Service and its load
+                          balancer.
                         maxLength: 317
                         minLength: 1
                         nullable: true

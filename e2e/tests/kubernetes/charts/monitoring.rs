@@ -135,7 +135,7 @@ const CASES: &[Case] = &[
             ),
         ],
         fires_at_minute: 2,
-        text: "a/b has no quorum",
+        text: "a/b is not known to accept writes",
     },
     Case {
         alert: "EtcdClusterStalled",
@@ -540,7 +540,7 @@ fn each_alert_fires_in_time_and_alone() {
 const CONDITIONS: [&str; 4] = ["Available", "Ready", "Stalled", "AllMembersReady"];
 
 /// Each row has a situation, the values of `CONDITIONS` in it (1 is true), and the counts that the panels must show:
-/// clusters that have no quorum, that are stalled, and that lack a member.
+/// clusters that are not available, that are stalled, and that lack a member.
 const PANEL_COUNTS: [(&str, [u8; 4], [u8; 3]); 4] = [
     ("all is well", [1, 1, 0, 1], [0, 0, 0]),
     ("the quorum is lost", [0, 0, 1, 0], [1, 1, 1]),
@@ -556,7 +556,7 @@ fn dashboard_counts_clusters_by_condition() {
         .join("files/dashboards/clusters.json");
     let dashboard: Value = serde_json::from_str(&fs::read_to_string(dashboard).unwrap()).unwrap();
     let panels = dashboard["panels"].as_array().unwrap();
-    let titles = ["Without a quorum", "Stalled", "With a missing member"];
+    let titles = ["Not available", "Stalled", "With a missing member"];
     // Wrap each panel's query in an alert that always fires, and whose summary shows the query's value.
     let panel_rules = titles.map(|title| {
         let panel = panels.iter().find(|panel| panel["title"] == title);
@@ -589,6 +589,41 @@ fn dashboard_counts_clusters_by_condition() {
     fs::write(&cases, json!(situations).to_string()).unwrap();
     let output = run_rules_tool(&["test", panels.to_str().unwrap(), cases.to_str().unwrap()]);
     output.unwrap_or_else(|output| panic!("{output}"));
+}
+
+#[test]
+#[ignore = "needs Argo CD's Lua interpreter: make full SHARD=alerts"]
+fn argo_cd_takes_no_unknown_condition_for_healthy() {
+    let scripts = read_yaml("charts/cairn-operator/files/argocd-health.yaml");
+    let script = text_at(
+        &scripts,
+        "/data/resource.customizations.health.cairn.dev_EtcdCluster",
+    );
+    for (phase, ready, (backups, reason), expected) in [
+        ("Running", "True", ("True", "Archiving"), "Healthy"),
+        ("Running", "Unknown", ("True", "Archiving"), "Unknown"),
+        ("Running", "True", ("Unknown", "RequestRefused"), "Degraded"),
+        ("Standby", "True", ("Unknown", "Standby"), "Healthy"),
+        ("Hibernated", "True", ("True", "Hibernated"), "Suspended"),
+        ("Hibernated", "True", ("False", "Hibernated"), "Degraded"),
+    ] {
+        let cluster = json!({
+            "metadata": { "generation": 1 },
+            "status": { "observedGeneration": 1, "phase": phase, "conditions": [
+                { "type": "Ready", "status": ready },
+                { "type": "BackupHealthy", "status": backups, "reason": reason },
+            ] },
+        });
+        let output = Command::new(tool("luatool"))
+            .arg(script)
+            .arg(cluster.to_string())
+            .output();
+        assert_eq!(
+            String::from_utf8_lossy(&output.unwrap().stdout),
+            expected,
+            "{cluster}"
+        );
+    }
 }
 
 fn alerts() -> Vec<Value> {

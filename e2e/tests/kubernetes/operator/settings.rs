@@ -197,6 +197,8 @@ impl Fixture {
         // Every object gets the common label, and loses it again when the fields are unset.
         self.patch("db", &spec.to_string());
         wait_until_none_match("team!=shop");
+        // The Service is replaced, and is missing for a moment.
+        self.kubectl("wait service/db-client --for=create --timeout=1m");
         assert_eq!(service()["spec"]["loadBalancerClass"], "example.com/none");
         assert_eq!(service()["spec"]["externalTrafficPolicy"], "Local");
         self.patch("db", r#"{"spec":{"commonLabels":null,"services":null}}"#);

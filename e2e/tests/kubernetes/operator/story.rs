@@ -561,6 +561,8 @@ impl Fixture {
         let before = self.pods("db");
         let load = self.start_load("db");
         load.wait_for_requests(50);
+        let quota = e2e::k8s::vendors::critical_pods_quota(NS);
+        self.try_apply(&quota.to_string()).unwrap();
         let change = r#"{"spec":{"etcd":{"logLevel":"debug"},"deletionProtection":true,
                         "pod":{"priorityClassName":"system-cluster-critical"}}}"#;
         self.patch("db", change);

@@ -1,5 +1,7 @@
 //! The archiver with its objects, and the order of all steps for backups.
 
+use std::time::Duration;
+
 use crds::quantity;
 
 use crate::{
@@ -14,13 +16,22 @@ use crate::{
         restore::{awaits_bootstrap, current_task_pod_name, placement_pod_name},
         undo::{current_undo, run_undo},
     },
-    facts::{Facts, sites::is_standby},
+    facts::{
+        Facts,
+        proof::{is_archive_sealed, writes_ended_at},
+        sites::is_standby,
+    },
+    safety::allows,
     step::{Step, backup::BackupStep, deferred::first_not_deferred, verdict::Verdict},
+    time::saturating_add,
 };
 
 /// Takes the most urgent backup step that is not deferred after a failure.
 pub(crate) fn maintain_backups(facts: &Facts<'_>) -> Option<Verdict> {
-    first_not_deferred(facts, due_steps(facts).map(Step::from)).map(Verdict::without_reason)
+    let steps = due_steps(facts)
+        .map(Step::from)
+        .filter(|step| allows(facts, step));
+    first_not_deferred(facts, steps).map(Verdict::without_reason)
 }
 
 /// All steps that are due, the most urgent first.
@@ -58,28 +69,24 @@ pub(crate) fn maintain_network_policy(facts: &Facts<'_>) -> Option<BackupStep> {
     }
 }
 
-/// Creates or expands the archive's PVC, if `spec.backup.volume` has a size.
+/// Creates, recreates or expands the archive's PVC, if `spec.backup.volume` has a size.
 pub(crate) fn maintain_volume(facts: &Facts<'_>) -> Option<BackupStep> {
-    let desired_size = facts
-        .observed
-        .spec
-        .backup
-        .as_ref()?
-        .volume
-        .as_ref()?
-        .size
-        .as_ref()?;
+    let spec = facts.observed.spec.backup.as_ref()?.volume.as_ref()?;
+    let desired_size = spec.size.as_ref()?;
     let Some(volume) = &facts.observed.backups.volume else {
         return Some(BackupStep::CreateArchiveVolume);
     };
-    (!volume.pending && volume.bytes() < quantity::bytes(desired_size)?)
+    let desired_bytes = quantity::bytes(desired_size)?;
+    if volume.pending {
+        // It may have a StorageClass that does not exist, or a size that cannot be provisioned.
+        let has_other_class =
+            volume.spec_class != spec.storage_class_name && volume.class != spec.storage_class_name;
+        let has_other_size = volume.size.unwrap_or(volume.requested_bytes) != desired_bytes;
+        return (!volume.deleting && (has_other_class || has_other_size))
+            .then(|| BackupStep::DeleteArchiveVolume(volume.preconditions.clone()));
+    }
+    (volume.bytes() < desired_bytes)
         .then(|| BackupStep::ExpandArchiveVolume(volume.preconditions.clone()))
-}
-
-/// Whether the archive's PVC is deleted, and would go with the archiver's pod.
-pub(crate) fn is_archive_terminating(facts: &Facts<'_>) -> bool {
-    let volume = facts.observed.backups.volume.as_ref();
-    volume.is_some_and(|volume| volume.deleting)
 }
 
 /// Whether everything exists that a pod needs to write to the archive.
@@ -87,8 +94,23 @@ pub(crate) fn can_write_archive(facts: &Facts<'_>) -> bool {
     let observed = facts.observed;
     observed.client_service.is_some()
         && observed.backups.missing_secret.is_none()
-        && (observed.pki.archiver.is_some() || !observed.names.tls_mode().has_certificates())
+        && ((observed.pki.archiver.is_some() && observed.pki.ca_bundles.is_some())
+            || !observed.names.tls_mode().has_certificates())
         && maintain_volume(facts) != Some(BackupStep::CreateArchiveVolume)
+}
+
+/// How long the archiver of a hibernated cluster may take to store the last entries.
+const LAST_ENTRIES_TIMEOUT: Duration = Duration::from_mins(5);
+
+/// Whether the archiver keeps running in hibernation: members still stop, or it may have entries that the archive lacks.
+pub(crate) fn awaits_last_entries(facts: &Facts<'_>) -> bool {
+    let observed = facts.observed;
+    let is_in_time = writes_ended_at(observed)
+        .is_none_or(|ended_at| observed.now < saturating_add(ended_at, LAST_ENTRIES_TIMEOUT));
+    let is_storing =
+        observed.backups.report.is_some() && is_in_time && !is_archive_sealed(observed);
+    observed.spec.hibernated
+        && (is_storing || observed.members.values().any(|member| member.pod.is_some()))
 }
 
 /// Creates, updates or deletes the archiver's Deployment.
@@ -102,13 +124,8 @@ fn maintain_archiver(facts: &Facts<'_>) -> Option<BackupStep> {
             Some(BackupStep::DeleteArchiver(deployment))
         }
         (_, Some((_, is_up_to_date))) if *is_up_to_date => None,
-        (_, Some(_)) if is_archive_terminating(facts) => None,
-        // In hibernation the archiver stops after the members, so that it archives their last entries.
-        _ if observed.spec.hibernated
-            && observed.members.values().any(|member| member.pod.is_some()) =>
-        {
-            None
-        }
+
+        _ if awaits_last_entries(facts) => None,
         // While a prerequisite is missing, an existing archiver keeps running unchanged.
         _ => can_write_archive(facts).then_some(BackupStep::WriteArchiver),
     }

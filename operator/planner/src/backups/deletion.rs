@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use contract::backup::BaseInfo;
-use crds::status::condition::STALLED;
 
 use crate::{
     backups::archiver::{maintain_network_policy, maintain_volume},
@@ -13,13 +12,14 @@ use crate::{
         members::{live_stateful_set, running_pod},
         volumes::lacks_final_base,
     },
-    message::{ConditionReason, Reason},
+    message::{Reason, remedy::Remedy, stall::Stall},
     names::FINAL_BACKUP_FINALIZER,
     step::{
         Step,
         backup::{BackupStep, retry_task},
         deferred::first_not_deferred,
         verdict::Verdict,
+        wait::Awaited,
     },
     time::saturating_add,
 };
@@ -84,25 +84,28 @@ pub(crate) fn back_up_before_deletion(facts: &Facts<'_>) -> Option<Verdict> {
         }
     };
 
-    let message = observed.backups.missing_secret.clone().or(error).map(|error| {
-        format!(
-            "the last base failed, and is retried until {deadline}. Without it the PVCs stay. To skip it, set \
-             spec.backup.beforeDeletion to false. The cause: {error}"
-        )
-    });
-    // The failure stays reported during a retry.
-    let reported = observed
-        .status
-        .condition(STALLED)
-        .filter(|stalled| stalled.reason == Reason::FinalBaseFailed);
-    let message = message.or(reported.map(|stalled| stalled.message.clone()));
+    let stall = observed
+        .backups
+        .missing_secret
+        .clone()
+        .or(error)
+        .map(|error| {
+            let cause = format!("the last base failed, and is retried until {deadline}: {error}");
+            Stall::new(
+                Reason::FinalBaseFailed,
+                cause,
+                Remedy::correct("spec.backup"),
+            )
+            .in_case(
+                "To skip it",
+                Remedy::set("spec.backup.beforeDeletion", false),
+            )
+            .note("Without it the PVCs stay")
+        });
+
     // A user may mend the failure with another archive.
     let steps = [maintain_network_policy(facts), maintain_volume(facts), step];
-    Some(Verdict {
-        stalled: message.map(|message| ConditionReason::new(Reason::FinalBaseFailed, message)),
-        ..working(
-            first_not_deferred(facts, steps.into_iter().flatten().map(Step::from))
-                .unwrap_or(Step::Wait),
-        )
-    })
+    let step = first_not_deferred(facts, steps.into_iter().flatten().map(Step::from));
+    let verdict = working(step.unwrap_or(Step::Wait(Awaited::Task(pod_name))));
+    Some(verdict.stalled_by(stall.or_else(|| Stall::stored(observed, Reason::FinalBaseFailed))))
 }

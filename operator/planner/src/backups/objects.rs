@@ -4,6 +4,7 @@ use contract::backup::{FAILURE_CODES_VARIABLE, WRITER_VARIABLE, Writer};
 use crds::{
     EtcdBackup, EtcdRestore,
     backup::{ArchiveVolume, Backup, Moment},
+    quantity,
     requests::{Undo, UndoLeases},
 };
 use k8s_openapi::api::{
@@ -16,18 +17,29 @@ use serde_json::{Value, json};
 use crate::{
     archive::{Location, Origin},
     desired::{
-        DATA_MOUNT_PATH, Desired, SpecError, builder::PodBuilder, compare::annotate_desired_hash,
-        hash, parse_object, pods::SECRET_MODE, pvc_spec, to_json,
+        DATA_MOUNT_PATH, Desired, SpecError,
+        builder::PodBuilder,
+        compare::{annotate_desired_hash, hash},
+        parse_object,
+        pods::SECRET_MODE,
+        pvc_spec, to_json,
     },
+    facts::volumes::DEFAULT_QUOTA,
     names::{
-        ARCHIVER_COMPONENT, BACKUP_OF_LABEL, BASE_BACKUP_ANNOTATION, CLUSTER_UID, COMPONENT,
-        METRICS_PORT, PLAN_VOLUME, SERVING_LABEL, Side, TASK_COMPONENT, TEMPLATE_HASH,
-        UNDO_OF_LABEL,
+        ARCHIVER_COMPONENT, BACKUP_OF_LABEL, BASE_BACKUP_ANNOTATION, CLASS_ANNOTATION, CLUSTER_UID,
+        COMPONENT, METRICS_PORT, PLAN_VOLUME, REPOSITORY, SIZE_ANNOTATION, Side, TASK_COMPONENT,
+        TEMPLATE_HASH, UNDO_OF_LABEL,
     },
 };
 
 /// How long backups are kept by default: 14 days.
 const DEFAULT_KEEP: &str = "336h";
+
+/// The volume for temporary files.
+const SCRATCH_VOLUME: &str = "scratch";
+/// Temporary files take up to this many times the size of the database.
+const SCRATCH_PER_DATABASE: u64 = 3;
+const EPHEMERAL_STORAGE: &str = "ephemeral-storage";
 
 const VELERO_EXCLUSION: &str = "velero.io/exclude-from-backup";
 
@@ -94,6 +106,7 @@ impl Desired<'_> {
                 "template": template,
             },
         });
+        deployment["metadata"]["annotations"][REPOSITORY] = json!(self.repository());
         annotate_desired_hash(&mut deployment);
         parse_object("the archiver", deployment)
     }
@@ -103,8 +116,13 @@ impl Desired<'_> {
         &self,
         volume: &ArchiveVolume,
     ) -> Result<PersistentVolumeClaim, SpecError> {
+        // An admission policy may change both, so the PVC records what the spec has asked for.
+        let mut annotations = json!({ SIZE_ANNOTATION: volume.size });
+        if let Some(class) = &volume.storage_class_name {
+            annotations[CLASS_ANNOTATION] = json!(class);
+        }
         let pvc = json!({
-            "metadata": { "name": self.names.archiver(), "labels": { BACKUP_OF_LABEL: self.names.cluster } },
+            "metadata": { "name": self.names.archiver(), "labels": { BACKUP_OF_LABEL: self.names.cluster }, "annotations": annotations },
             "spec": pvc_spec(&to_json(&volume.size), volume.storage_class_name.as_deref()),
         });
         parse_object("the PVC of the archive", pvc)
@@ -352,7 +370,7 @@ impl Desired<'_> {
             json!({ "ephemeral": { "volumeClaimTemplate": { "spec": spec } } })
         });
         builder.add_mount(
-            "scratch",
+            SCRATCH_VOLUME,
             "/scratch",
             scratch.unwrap_or(json!({ "emptyDir": {} })),
         );
@@ -382,11 +400,22 @@ impl Desired<'_> {
         parse_object("the pod", pod)
     }
 
+    /// The space for temporary files on the node. It ends at the default quota, so that the pod fits on small nodes.
+    fn scratch_request(&self) -> String {
+        let quota = self
+            .spec
+            .etcd
+            .quota_backend_bytes
+            .as_ref()
+            .and_then(quantity::bytes);
+        let database = quota.unwrap_or(DEFAULT_QUOTA).min(DEFAULT_QUOTA);
+        // The API server would rewrite any other form than the canonical one, which would then look like an edit.
+        format!("{}Gi", (SCRATCH_PER_DATABASE * database).div_ceil(1 << 30))
+    }
+
     /// Builds the metadata and spec of a pod, with the settings that all pods of the cluster share.
     fn pod_template(&self, mut builder: PodBuilder, component: &str) -> Value {
-        let mut labels = self.configured_pod_labels();
-        // Only the operator sets the label that the client Service selects.
-        labels.remove(SERVING_LABEL);
+        let mut labels = self.shared_pod_labels();
         labels.extend(self.names.labels().into_iter().chain(builder.labels));
         labels.insert(COMPONENT.to_owned(), component.to_owned());
         // Without `spec.backup`, the pod restores a new cluster. A ResourceQuota may require limits.
@@ -395,18 +424,30 @@ impl Desired<'_> {
             None => self.spec.pod.resources.as_ref(),
         };
         let default_resources = json!({ "requests": { "cpu": "50m", "memory": "128Mi" } });
+        let mut resources = builder
+            .resources
+            .unwrap_or(resources.map_or(default_resources, to_json));
+        // GKE Autopilot evicts a pod that uses more of the node's disk than it requests, by default 1Gi.
+        let is_on_node =
+            |volume: &Value| volume["name"] == SCRATCH_VOLUME && volume["emptyDir"].is_object();
+        let is_configured = ["requests", "limits"]
+            .iter()
+            .any(|part| !resources[part][EPHEMERAL_STORAGE].is_null());
+        if builder.volumes.iter().any(is_on_node) && !is_configured {
+            resources["requests"][EPHEMERAL_STORAGE] = json!(self.scratch_request());
+        }
         let container = self.container_with(json!({
             "args": builder.args,
             "env": builder.env,
             "volumeMounts": builder.mounts,
             "stdin": builder.reads_stdin.then_some(true),
             "stdinOnce": builder.reads_stdin.then_some(true),
-            "resources": builder.resources.unwrap_or(resources.map_or(default_resources, to_json)),
+            "resources": resources,
         }));
         builder.spec["containers"] = json!([container]);
         builder.spec["volumes"] = json!(builder.volumes);
         json!({
-            "metadata": { "labels": labels, "annotations": self.configured_pod_annotations() },
+            "metadata": { "labels": labels, "annotations": self.pod_annotations(SCRATCH_VOLUME) },
             "spec": self.pod_with(builder.spec),
         })
     }

@@ -5,27 +5,25 @@
 //! is created. The archive counts as empty only if the pod reports that it does not exist, not after any other error.
 
 use contract::backup::TaskFailure;
-use crds::{
-    backup::{ExistingBackupPolicy, Moment},
-    status::condition::STALLED,
-};
+use crds::backup::{ExistingBackupPolicy, Moment};
 use serde_json::json;
 
-use crate::observed::backups::TaskError;
 use crate::{
     archive::{Location, Origin, bootstrap_snapshot, bootstrap_source},
-    desired::hash,
+    desired::compare::hash,
     facts::{
         Facts,
         ownership::{existing_backup_policy, is_new},
         updates::version_problem,
     },
-    message::{ConditionReason, Reason},
+    message::{Reason, remedy::Remedy, stall::Stall},
+    observed::backups::TaskError,
     step::{
         Step,
         backup::{BackupStep, retry_task},
         deferred::first_not_deferred,
         verdict::Verdict,
+        wait::Awaited,
     },
 };
 
@@ -161,7 +159,7 @@ pub(crate) fn check_own_archive(facts: &Facts<'_>) -> Option<Verdict> {
         Some(task) => task
             .outcome(observed.now)
             .and(retry_task(task, &pod_name, observed.now)),
-        None => Some(BackupStep::CheckArchive(pod_name)),
+        None => Some(BackupStep::CheckArchive(pod_name.clone())),
     };
     let due_step = backup_step.map(Step::from);
     let refusal_message = due_step.as_ref().and_then(|step| {
@@ -183,7 +181,8 @@ pub(crate) fn check_own_archive(facts: &Facts<'_>) -> Option<Verdict> {
         )),
         None => refusal_message
             .map(|error| unreadable_archive_reason(&archive, error))
-            .or_else(|| previous_stall_reason(facts)),
+            .or_else(|| Stall::stored(observed, Reason::ArchiveHasBackup))
+            .or_else(|| Stall::stored(observed, Reason::ArchiveUnreadable)),
     };
     let problem = task.and_then(|task| task.pod.problem.as_ref());
     let detail = missing_secret
@@ -193,36 +192,41 @@ pub(crate) fn check_own_archive(facts: &Facts<'_>) -> Option<Verdict> {
         "checking whether the archive ({archive}) has a backup{}",
         detail.unwrap_or_default()
     );
-    Some(Verdict {
-        stalled,
-        ..Verdict::working(step.unwrap_or(Step::Wait), Reason::CheckingArchive, message)
-    })
+    let step = step.unwrap_or(Step::Wait(Awaited::Task(pod_name)));
+    Some(Verdict::working(step, Reason::CheckingArchive, message).stalled_by(stalled))
 }
 
-fn existing_backup_reason(archive: &Location) -> ConditionReason {
-    let message = format!(
-        "the archive ({archive}) has the backup of an earlier cluster, so no member is created. To start from that \
-         backup, set spec.bootstrap.onExistingBackup to Restore. To start without it, give spec.backup another \
-         archive, or set onExistingBackup to Ignore"
+const ON_EXISTING_BACKUP: &str = "spec.bootstrap.onExistingBackup";
+
+fn existing_backup_reason(archive: &Location) -> Stall {
+    let cause = format!(
+        "the archive ({archive}) has the backup of an earlier cluster, so no member is created"
     );
-    ConditionReason::new(Reason::ArchiveHasBackup, message)
+    Stall::choice(
+        Reason::ArchiveHasBackup,
+        cause,
+        "To start from that backup",
+        Remedy::set(ON_EXISTING_BACKUP, "Restore"),
+    )
+    .in_case(
+        "To start without it",
+        Remedy::elsewhere("give spec.backup another archive"),
+    )
+    .or(Remedy::set(ON_EXISTING_BACKUP, "Ignore"))
 }
 
-fn unreadable_archive_reason(archive: &Location, error: &str) -> ConditionReason {
-    let message = format!(
-        "the archive ({archive}) cannot be read and may have a backup, so no member is created. Correct spec.backup or \
-         the cause below; the check is retried. To start without the check, set spec.bootstrap.onExistingBackup to \
-         Ignore. The cause: {error}"
+fn unreadable_archive_reason(archive: &Location, error: &str) -> Stall {
+    let cause = format!(
+        "the archive ({archive}) cannot be read and may have a backup, so no member is created: {error}"
     );
-    ConditionReason::new(Reason::ArchiveUnreadable, message)
-}
-
-/// The reason of the condition Stalled after the last check. It is kept while the check is repeated: otherwise the
-/// condition would flap, and no alert for a stalled cluster would fire.
-fn previous_stall_reason(facts: &Facts<'_>) -> Option<ConditionReason> {
-    let stalled = facts.observed.status.condition(STALLED)?;
-    let mut reasons = [Reason::ArchiveHasBackup, Reason::ArchiveUnreadable].into_iter();
-    let reason = reasons.find(|reason| stalled.reason == *reason)?;
-    (stalled.observed_generation == facts.observed.generation)
-        .then(|| ConditionReason::new(reason, &stalled.message))
+    Stall::new(
+        Reason::ArchiveUnreadable,
+        cause,
+        Remedy::correct("spec.backup or that cause"),
+    )
+    .note("The check is retried")
+    .in_case(
+        "To start without the check",
+        Remedy::set(ON_EXISTING_BACKUP, "Ignore"),
+    )
 }

@@ -18,12 +18,11 @@ use contract::backup;
 use crds::{
     EtcdRestore,
     requests::{EtcdRestoreStatus, RestorePhase},
-    status::OperationType,
 };
 
 use crate::{
     backups::origin::pending_bootstrap_source,
-    facts::Facts,
+    facts::{Facts, members::is_recovering},
     observed::{
         backups::{Progress, StagedMember},
         member::ObservedMember,
@@ -39,17 +38,7 @@ pub(crate) fn awaits_bootstrap(facts: &Facts<'_>) -> bool {
 
 /// Whether a restore keeps the cluster from serving.
 pub(crate) fn is_restoring(facts: &Facts<'_>) -> bool {
-    let phase = facts
-        .observed
-        .backups
-        .staged
-        .as_ref()
-        .map(|staged| staged.progress.phase);
-    awaits_bootstrap(facts)
-        || matches!(
-            phase,
-            Some(RestorePhase::Stopping | RestorePhase::Starting | RestorePhase::CuttingOver)
-        )
+    awaits_bootstrap(facts) || facts.observed.backups.is_switching()
 }
 
 /// The name of the pod that the restore in progress waits for.
@@ -80,11 +69,7 @@ pub(crate) fn with_detail(message: &str, detail: Option<&str>) -> String {
 /// Why a cluster cannot be restored in place now.
 pub(crate) fn find_obstacle(facts: &Facts<'_>) -> Option<String> {
     let observed = facts.observed;
-    let is_recovering = observed
-        .status
-        .operation
-        .as_ref()
-        .is_some_and(|operation| operation.r#type == OperationType::Recover);
+
     let is_foreign = observed
         .backups
         .report
@@ -100,7 +85,7 @@ pub(crate) fn find_obstacle(facts: &Facts<'_>) -> Option<String> {
         "the cluster is hibernated: set spec.hibernated to false first"
     } else if observed.original_namespace().is_some() {
         "the volumes are from another namespace: follow the condition Stalled first"
-    } else if is_recovering {
+    } else if is_recovering(&observed.status) {
         "a quorum recovery is in progress: wait for it, or remove its annotation"
     } else {
         return observed.backups.missing_secret.clone();

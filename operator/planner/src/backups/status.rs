@@ -13,11 +13,16 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Time};
 use crate::{
     archive::Location,
     backups::{
-        archiver::{due_steps, is_archive_terminating},
+        archiver::{awaits_last_entries, due_steps},
         origin::earlier_moment_warning,
     },
-    facts::{Facts, sites::is_standby},
-    message::{ConditionReason, Reason, normalize_message},
+    facts::{
+        Facts,
+        members::{is_available, live_stateful_set},
+        proof::{Finding, Proof},
+        sites::is_standby,
+    },
+    message::{ConditionReason, Reason, normalize_message, remedy::Remedy, stall::Stall},
     observed::pod::describe_backup_problem,
     time::saturating_add,
 };
@@ -146,64 +151,132 @@ pub(crate) fn has_window_shrunk(before: &BackupStatus, after: &BackupStatus) -> 
     window(after).is_none_or(|(new_from, new_to)| old_from < new_from || new_to < old_to)
 }
 
-/// The condition BackupHealthy: whether it is true, and its reason. `None` without `spec.backup`.
-pub(crate) fn backup_condition(facts: &Facts<'_>) -> Option<(bool, ConditionReason)> {
-    facts.observed.spec.backup.as_ref()?;
-    if is_archive_terminating(facts) {
-        let message = format!(
-            "the PVC {} is being deleted, and all backups end with the archiver's pod. To keep them, set the reclaim \
-             policy of its PersistentVolume to Retain. Then delete that pod, and a new archive begins",
-            facts.observed.names.archiver()
+/// The condition BackupHealthy: the archive has what the store held moments ago. `None` without `spec.backup`.
+pub(crate) fn backup_condition(facts: &Facts<'_>) -> Option<Finding> {
+    let observed = facts.observed;
+    // This is also reported after the spec has dropped the archive, because the archiver then stays.
+    if let Some(held) = &observed.backups.held_archive {
+        let cause = format!(
+            "the PVC {} is being deleted, and all backups end with the pods that mount it",
+            held.name
         );
-        return Some((
-            false,
-            ConditionReason::new(Reason::ArchiveTerminating, message),
+        let retain = Remedy::elsewhere("set the reclaim policy of its PersistentVolume to Retain");
+        let stall = Stall::choice(Reason::ArchiveTerminating, cause, "To keep them", retain)
+            .in_case(
+                "Then, to let it go",
+                Remedy::Delete(format!("pod {}", held.pods.join(" "))),
+            );
+        return Some(stall.describe(observed).into());
+    }
+    observed.spec.backup.as_ref()?;
+    if is_standby(facts) {
+        let message = "a standby is backed up after its promotion";
+        return Some(Finding::unknown(ConditionReason::new(
+            Reason::Standby,
+            message,
+        )));
+    }
+    let is_stopping = observed
+        .members
+        .values()
+        .filter_map(live_stateful_set)
+        .any(|set| set.stopped);
+    if observed.spec.hibernated && (is_stopping || !is_available(facts)) {
+        return Some(hibernated_condition(facts));
+    }
+    if let Some(problem) = find_problem(facts) {
+        return Some(problem);
+    }
+
+    let report = observed.backups.report.as_ref()?;
+    let gaps_note = if report.gaps.is_empty() {
+        ""
+    } else {
+        ", but has gaps"
+    };
+    let warning = earlier_moment_warning(facts)
+        .map(|warning| format!(". Warning: {warning}"))
+        .unwrap_or_default();
+    let message = format!(
+        "the archive is up to date{gaps_note}; status.backup says which moments can be restored{warning}"
+    );
+    Some(Finding::proved(
+        facts,
+        Proof::of_archive(facts, report),
+        Reason::Archiving,
+        message,
+    ))
+}
+
+/// The archiver outlasts the members, until it has stored their last entries.
+fn hibernated_condition(facts: &Facts<'_>) -> Finding {
+    let observed = facts.observed;
+    // It misses the members.
+    let expected = [
+        backup::Reason::ClusterUnreachable,
+        backup::Reason::ArchiveLagging,
+    ];
+    let mut problems = observed
+        .backups
+        .report
+        .iter()
+        .flat_map(|report| &report.problems);
+    let has_failed = problems.any(|problem| {
+        expected
+            .iter()
+            .all(|reason| problem.reason != reason.name())
+    });
+    let archive = observed
+        .spec
+        .backup
+        .as_ref()
+        .map(|spec| Location::of_backup(&observed.names, spec).to_string());
+    let is_kept = !observed.backups.is_archive_missing
+        && observed
+            .status
+            .backup
+            .as_ref()
+            .map(|stored| &stored.archive)
+            == archive.as_ref();
+
+    if let Some(proof) = Proof::of_hibernated_archive(facts).filter(|_| is_kept && !has_failed) {
+        return Finding::proved(
+            facts,
+            proof,
+            Reason::Hibernated,
+            "the archive has all writes, and is kept",
+        );
+    }
+    if awaits_last_entries(facts) && is_kept && !has_failed {
+        return Finding::unknown(ConditionReason::new(
+            Reason::Hibernated,
+            "waiting until the archiver has stored the last writes",
         ));
     }
-    Some(match find_problem(facts) {
-        _ if is_standby(facts) => (
-            true,
-            ConditionReason::new(
-                Reason::Standby,
-                "a standby is backed up after its promotion",
-            ),
-        ),
-        _ if facts.observed.spec.hibernated => (
-            true,
-            ConditionReason::new(
-                Reason::Hibernated,
-                "the archiver is stopped, and the archive is kept",
-            ),
-        ),
-        Some(problem) => (false, problem),
-        None => {
-            let report = facts.observed.backups.report.as_ref();
-            let has_gaps = report.is_some_and(|report| !report.gaps.is_empty());
-            let gaps_note = if has_gaps { ", but has gaps" } else { "" };
-            let warning = earlier_moment_warning(facts)
-                .map(|warning| format!(". Warning: {warning}"))
-                .unwrap_or_default();
-            let message = format!(
-                "the archive is up to date{gaps_note}; status.backup says which moments can be restored{warning}"
-            );
-            (true, ConditionReason::new(Reason::Archiving, message))
-        }
-    })
+    let cause = "the archive is not known to have all writes from before the hibernation, so only the members' volumes \
+                 may have them";
+    let stall = Stall::choice(
+        Reason::Hibernated,
+        cause,
+        "To complete the archive",
+        Remedy::set("spec.hibernated", false),
+    );
+    stall.describe(observed).into()
 }
 
 /// The first reason why backups are not healthy.
-fn find_problem(facts: &Facts<'_>) -> Option<ConditionReason> {
+fn find_problem(facts: &Facts<'_>) -> Option<Finding> {
     let observed = facts.observed;
     let backups = &facts.observed.backups;
     if let Some(error) = &backups.unreadable {
         let message = format!("{error}. Install all CRDs and permissions of the operator's chart");
-        return Some(ConditionReason::new(Reason::RequestRefused, message));
+        return Some(Finding::refuted(Reason::RequestRefused, message));
     }
     if let Some(missing) = &backups.missing_secret {
-        return Some(ConditionReason::new(Reason::SecretMissing, missing));
+        return Some(Finding::refuted(Reason::SecretMissing, missing));
     }
     if let Some(failed) = due_steps(facts).find_map(|step| observed.deferred.get(step.name())) {
-        return Some(ConditionReason::new(
+        return Some(Finding::refuted(
             failed.refused.unwrap_or(Reason::RequestFailed),
             &failed.message,
         ));
@@ -214,18 +287,18 @@ fn find_problem(facts: &Facts<'_>) -> Option<ConditionReason> {
         let name = observed.names.archiver();
         return Some(
             match pod.and_then(|pod| pod.problem.as_ref().or(pod.last_termination.as_ref())) {
-                Some(problem) => ConditionReason::new(
+                Some(problem) => Finding::refuted(
                     Reason::ArchiverFailing,
                     format!(
                         "the archiver does not run: {}",
                         describe_backup_problem(problem)
                     ),
                 ),
-                None if pod.is_some_and(|pod| pod.ready) => ConditionReason::new(
+                None if pod.is_some_and(|pod| pod.ready) => Finding::unknown(ConditionReason::new(
                     Reason::ArchiverFailing,
                     "the archiver does not answer the operator: check the NetworkPolicies of its pod",
-                ),
-                None => ConditionReason::new(
+                )),
+                None => Finding::refuted(
                     Reason::ArchiverStarting,
                     format!("waiting for the pod of the Deployment {name}"),
                 ),
@@ -236,18 +309,18 @@ fn find_problem(facts: &Facts<'_>) -> Option<ConditionReason> {
     if let Some(problem) = report.problems.first() {
         let mut known_reasons = backup::Reason::ALL.into_iter().map(Reason::Archiver);
         let reason = known_reasons.find(|reason| problem.reason == *reason);
-        return Some(ConditionReason::new(
+        return Some(Finding::refuted(
             reason.unwrap_or(Reason::ArchiverFailing),
             normalize_message(&problem.message),
         ));
     }
     if report.recoverable_from.is_none() {
         let message = "nothing can be restored until the next base is archived";
-        return Some(ConditionReason::new(Reason::AwaitingBase, message));
+        return Some(Finding::refuted(Reason::AwaitingBase, message));
     }
     // After a restore, the archiver reports the old cluster ID until it has reconnected.
     (Some(&report.cluster_id) != facts.cluster_id.as_ref()).then(|| {
-        ConditionReason::new(
+        Finding::refuted(
             Reason::AwaitingBase,
             "the archiver has not reached the restored cluster yet",
         )

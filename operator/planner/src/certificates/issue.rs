@@ -298,6 +298,7 @@ fn certify_archiver(facts: &Facts<'_>) -> Option<CertificateStep> {
                 certificate.issuer == signer.name
                     && observed.now < certificate.renewal_time()
                     && !certificate.is_not_yet_valid(observed.now)
+                    && archiver_pair.is_some_and(|pair| certificate.has_key(&pair.key.0))
             })
         }
         // If the operator manages no client CA, the archiver uses a copy of the operator's external certificate.

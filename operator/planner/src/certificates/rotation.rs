@@ -9,6 +9,10 @@
 //! Many clients, including etcd's Go client, read `ca.crt` only when they start. So step 2 waits for the duration
 //! `bundleGrace` after the client Secret got the new CA. Until then the old CA keeps signing, also for new members.
 //! Clients get certificates of the new CA as soon as all members trust it, so each client needs only one restart.
+//!
+//! The archiver gets a new pod after steps 1 and 2. The next step waits while its old pod runs.
+
+use std::time::Duration;
 
 use jiff::Timestamp;
 
@@ -29,6 +33,9 @@ use crate::{
 
 /// The maximum number of old CAs that are trusted beside the signing one. At this number a further rotation waits.
 const MAX_OLD_CAS: usize = 3;
+
+/// How long a step waits for an archiver that cannot be updated. Its kubelet has refreshed the files long before.
+const ARCHIVER_TIME: Duration = Duration::from_mins(8);
 
 /// The time in which a rotation of the client CA waits for clients to restart.
 pub(crate) struct WaitForClients {
@@ -57,7 +64,11 @@ pub(crate) fn rotate(facts: &Facts<'_>, side: Side) -> Option<CertificateStep> {
         });
     }
 
-    let clients_have_next_ca = side == Side::Peer || could_clients_load_ca(facts, ca_changed_at);
+    let waits_for_archiver = side == Side::Client
+        && observed.now < saturating_add(ca_changed_at, ARCHIVER_TIME)
+        && has_archiver_old_files(facts, signer(authority));
+    let clients_have_next_ca =
+        side == Side::Peer || (could_clients_load_ca(facts, ca_changed_at) && !waits_for_archiver);
     let Some(current) = signer(authority) else {
         // The signing CA has no key, so no certificate can be issued until the switch to the next CA. The switch
         // therefore does not wait for a member that:
@@ -105,7 +116,7 @@ pub(crate) fn rotate(facts: &Facts<'_>, side: Side) -> Option<CertificateStep> {
         });
     }
 
-    if authority.old.is_empty() || !are_certificates_reissued(facts, side) {
+    if authority.old.is_empty() || waits_for_archiver || !are_certificates_reissued(facts, side) {
         return None;
     }
     // The key of a leaked CA allows access as root, so there is no grace period. Clients that still present a
@@ -117,6 +128,15 @@ pub(crate) fn rotate(facts: &Facts<'_>, side: Side) -> Option<CertificateStep> {
             authority: ca_secret,
         },
     )
+}
+
+/// Whether the archiver may still use the files from before the last change of the CAs. A pod that does not run reads
+/// the new ones when it starts.
+fn has_archiver_old_files(facts: &Facts<'_>, signer: Option<&Certificate>) -> bool {
+    let observed = facts.observed;
+    let issuer_and_signer = observed.pki.archiver_issuer().zip(signer);
+    observed.backups.runs_outdated_archiver
+        || issuer_and_signer.is_some_and(|(issuer, signer)| issuer != signer.name)
 }
 
 /// Whether clients had time to load the newest CA. The time counts from when the client Secret got it, which may be

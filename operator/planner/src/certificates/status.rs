@@ -1,6 +1,6 @@
 //! `status.tls` and the condition TLSReady.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use crds::status::{AuthorityStatus, Rotation, TlsStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -13,10 +13,15 @@ use crate::{
         tls::{current_stage, stale_confirmation, tls_change_progress},
         trust::{has_operator_issued_secrets, signer, trusts_former_ca},
     },
-    facts::Facts,
-    message::{ConditionReason, Reason},
+    facts::{
+        Facts,
+        members::is_hibernated,
+        proof::{Finding, Proof},
+    },
+    message::{ConditionReason, Reason, remedy::Remedy, stall::Stall},
     names::{CLIENTS_TRUST, Side},
     pki::Certificate,
+    time::saturating_add,
 };
 
 /// Computes `status.tls`.
@@ -171,14 +176,40 @@ fn uncovered_sans_problem(facts: &Facts<'_>) -> Option<ConditionReason> {
     (!missing.is_empty()).then(|| ConditionReason::new(Reason::SANMismatch, message))
 }
 
-/// The condition TLSReady, with its reason: whether certificates are valid and in use.
-pub(crate) fn certificates_condition(facts: &Facts<'_>) -> (bool, ConditionReason) {
+/// Secrets may be unusable for a moment, while one after the other is renewed.
+const RENEWAL_TIMEOUT: Duration = Duration::from_mins(5);
+
+/// Reports certificates of the user that stay unusable.
+pub(crate) fn unusable_certificates(facts: &Facts<'_>) -> Option<Stall> {
+    let observed = facts.observed;
+    let (reason, cause) = observed
+        .pki
+        .external
+        .values()
+        .find_map(|external| external.problem.as_ref())?;
+    let stored = observed
+        .status
+        .condition(crds::status::condition::TLS_READY)?;
+    let has_lasted = saturating_add(stored.last_transition_time.0, RENEWAL_TIMEOUT) < observed.now;
+    (stored.status == "False" && has_lasted).then(|| {
+        let cause = format!("the certificates that spec.tls names cannot be used: {cause}");
+        Stall::new(*reason, cause, Remedy::correct("spec.tls or those Secrets"))
+    })
+}
+
+/// The condition TLSReady: whether certificates are valid and in use.
+pub(crate) fn certificates_condition(facts: &Facts<'_>) -> Finding {
     let observed = facts.observed;
     if !observed.names.tls_mode().has_certificates() {
         let message = "TLS is disabled, by spec.tls.enabled or since the cluster was created";
         return match tls_change_progress(facts) {
-            Some(cause) => (false, cause),
-            None => (true, ConditionReason::new(Reason::TLSDisabled, message)),
+            Some(cause) => cause.into(),
+            None => Finding::proved(
+                facts,
+                Proof::of_objects(facts),
+                Reason::TLSDisabled,
+                message,
+            ),
         };
     }
 
@@ -192,11 +223,11 @@ pub(crate) fn certificates_condition(facts: &Facts<'_>) -> (bool, ConditionReaso
             "the certificates that spec.tls names cannot be used: {message}. Members keep their current certificates, \
              and no member is added"
         );
-        return (false, ConditionReason::new(*reason, message));
+        return Finding::refuted(*reason, message);
     }
     if let Some(cause) = uncovered_members_problem(facts).or_else(|| uncovered_sans_problem(facts))
     {
-        return (false, cause);
+        return cause.into();
     }
 
     let is_operator_managed = |side: &Side| !observed.pki.external.contains_key(side);
@@ -215,18 +246,24 @@ pub(crate) fn certificates_condition(facts: &Facts<'_>) -> (bool, ConditionReaso
             side.name(),
             observed.names.authority(side)
         );
-        return (false, ConditionReason::new(Reason::CAKeyLost, message));
+        return Finding::refuted(Reason::CAKeyLost, message);
     }
 
     if let Some(number) = member_awaiting_reload(facts) {
         let member = observed.names.member(number);
         let message = format!("waiting until member {member} uses its new certificates");
-        return (false, ConditionReason::new(Reason::MembersReload, message));
+        return Finding::refuted(Reason::MembersReload, message);
     }
     if let Some(cause) = tls_change_progress(facts) {
-        return (false, cause);
+        return cause.into();
     }
 
+    // Members that answer the operator have shown a valid certificate. In hibernation none is in use.
+    let proof = if is_hibernated(facts) {
+        Some(Proof::of_objects(facts))
+    } else {
+        Proof::of_answers(facts)
+    };
     let rotating_side = Side::ALL.into_iter().find(|side| {
         let status = authority_status(facts, *side);
         status.is_some_and(|status| status.rotation.is_some())
@@ -246,14 +283,11 @@ pub(crate) fn certificates_condition(facts: &Facts<'_>) -> (bool, ConditionReaso
                 ),
             };
             let message = message + &describe_outdated_clients(facts);
-            (true, ConditionReason::new(Reason::CARotation, message))
+            Finding::proved(facts, proof, Reason::CARotation, message)
         }
         None => {
             let message = "all members use their current certificates";
-            (
-                true,
-                ConditionReason::new(Reason::CertificatesInUse, message),
-            )
+            Finding::proved(facts, proof, Reason::CertificatesInUse, message)
         }
     }
 }

@@ -7,15 +7,15 @@
 //!
 //! An annotation from before the change began is ignored, because clients may have connected with the old scheme since.
 
-use crds::{EtcdClusterStatus, status::TlsChange};
+use crds::status::TlsChange;
 
 use crate::{
     certificates::loaded::have_all_reloaded,
     facts::Facts,
-    message::{ConditionReason, Reason},
+    message::{ConditionReason, Reason, remedy::Remedy, stall::Stall},
     names::{CLIENTS_MOVED, TlsMode},
     observed::member::ObservedMember,
-    step::{EtcdStep, Step, verdict::Verdict},
+    step::{EtcdStep, Step, change::StatusChange, verdict::Verdict, wait::Awaited},
 };
 
 /// The annotation value that confirms a change to TLS (`uses_tls`) or away from it.
@@ -84,16 +84,18 @@ fn all_have_mode(facts: &Facts<'_>, tls_mode: TlsMode) -> bool {
 }
 
 /// The next step of enabling or disabling TLS. This rule runs only while no operation is in progress.
-pub(crate) fn plan_tls_change(
-    facts: &Facts<'_>,
-    status: &mut EtcdClusterStatus,
-) -> Option<Verdict> {
+pub(crate) fn plan_tls_change(facts: &Facts<'_>) -> Option<Verdict> {
     facts.cluster_id.as_ref()?;
     let names = &facts.observed.names;
     let should_use_tls = is_tls_desired(facts);
-    let tls_status = status.tls.as_mut()?;
-    let in_progress =
-        |message: &str| Some(Verdict::working(Step::Wait, Reason::ChangingTLS, message));
+    let tls_status = facts.status.tls.as_ref()?;
+    // The next pass observes the new stage, and goes on from there.
+    let enter = |enabled, stage, message: &str| {
+        Some(
+            Verdict::wait(Awaited::Certificates, Reason::ChangingTLS, message)
+                .with(StatusChange::Tls(enabled, stage)),
+        )
+    };
 
     // Preparing: restart all members to accept both schemes, then switch to the desired one.
     if names.uses_tls != should_use_tls {
@@ -102,17 +104,20 @@ pub(crate) fn plan_tls_change(
             return None;
         }
         if tls_status.change != Some(TlsChange::Preparing) {
-            tls_status.change = Some(TlsChange::Preparing);
-            return in_progress("restarting members to accept connections with and without TLS");
+            return enter(
+                tls_status.enabled,
+                Some(TlsChange::Preparing),
+                "restarting members to accept connections with and without TLS",
+            );
         }
         let exists = |number: i64| facts.observed.members.contains_key(&number);
         let all_exist = facts.numbers_in_member_list().all(exists);
         // Disabling TLS does not need valid certificates.
         let are_certificates_ready = !should_use_tls || have_all_reloaded(facts);
         if all_exist && are_certificates_ready && all_have_mode(facts, TlsMode::Both) {
-            tls_status.enabled = should_use_tls;
-            tls_status.change = Some(TlsChange::ChangingOver);
-            return in_progress(
+            return enter(
+                should_use_tls,
+                Some(TlsChange::ChangingOver),
                 "all members accept connections with and without TLS: switching the peer URLs and client endpoints",
             );
         }
@@ -123,8 +128,11 @@ pub(crate) fn plan_tls_change(
     // Finishing: the change ends when all members have only the new scheme, and no unused TLS object is left.
     if !names.accepts_tls_and_plaintext {
         if all_have_mode(facts, names.tls_mode()) && (names.uses_tls || !has_tls_objects(facts)) {
-            tls_status.change = None;
-            return in_progress("all members accept only what the spec sets");
+            return enter(
+                tls_status.enabled,
+                None,
+                "all members accept only what the spec sets",
+            );
         }
         return None;
     }
@@ -142,8 +150,11 @@ pub(crate) fn plan_tls_change(
         && confirmation.map(String::as_str) == Some(confirmation_value(should_use_tls));
     // A change that was reverted while preparing never changed the client endpoints, so it needs no confirmation.
     if facts.all_voters_healthy() && (is_confirmed || stage == TlsChange::Preparing) {
-        tls_status.change = Some(TlsChange::Finishing);
-        return in_progress("restarting members to accept only what the spec sets");
+        return enter(
+            tls_status.enabled,
+            Some(TlsChange::Finishing),
+            "restarting members to accept only what the spec sets",
+        );
     }
     None
 }
@@ -164,33 +175,47 @@ fn update_peer_url(facts: &Facts<'_>) -> Option<Step> {
     Some(if facts.all_voters_healthy() {
         step
     } else {
-        Step::Wait
+        Step::Wait(Awaited::Members)
     })
 }
 
 /// Reports that authentication locks the operator out, or that it would if TLS were disabled as the spec asks. Its
 /// client certificate or root's password identifies the operator.
-pub(crate) fn authentication_lockout(facts: &Facts<'_>) -> Option<ConditionReason> {
+pub(crate) fn authentication_lockout(facts: &Facts<'_>) -> Option<Stall> {
     let uses_tls = facts.observed.names.uses_tls;
     let mut members = facts.observed.members.keys();
     let is_refused = members.any(|number| facts.refuses_operator(*number));
-    let message = if is_refused && uses_tls {
-        "authentication is enabled, and members refuse the operator: its certificate names no user. The \
-         certificate in spec.tls.client.secretRef.operatorClient needs the common name root"
+    let stall = |cause: &str, remedy| {
+        Stall::new(
+            Reason::AuthenticationOn,
+            format!("authentication is enabled, and {cause}"),
+            remedy,
+        )
+    };
+    let disable = || Remedy::elsewhere("disable authentication ('etcdctl auth disable')");
+    Some(if is_refused && uses_tls {
+        let remedy =
+            "give the certificate in spec.tls.client.secretRef.operatorClient the common name root";
+        stall(
+            "members refuse the operator: its certificate names no user",
+            Remedy::elsewhere(remedy),
+        )
     } else if is_refused && facts.observed.spec.root_password().is_some() {
-        "authentication is enabled, and the operator cannot log in. Put the password of root into the Secret of \
-         spec.auth.rootPasswordSecretRef. A login also needs a quorum"
+        let remedy = "put the password of root into the Secret of spec.auth.rootPasswordSecretRef";
+        stall("the operator cannot log in", Remedy::elsewhere(remedy))
+            .note("A login also needs a quorum")
     } else if is_refused {
-        "authentication is enabled, and members refuse the operator, which has no user without TLS. Clients are \
-         served, but the operator cannot repair or change the cluster. Disable authentication ('etcdctl auth \
-         disable'), set spec.tls.enabled to true, and enable authentication again when status.tls.enabled is true"
+        let cause = "members refuse the operator, which has no user without TLS. Clients are served, but the operator \
+                     cannot repair or change the cluster";
+        stall(cause, disable())
+            .in_case("Then", Remedy::set("spec.tls.enabled", true))
+            .note("Enable authentication again when status.tls.enabled is true")
     } else if facts.observed.is_auth_enabled == Some(true) {
-        "authentication is enabled, and without TLS members would refuse the operator, so TLS stays enabled. Set \
-         spec.tls.enabled to true, or disable authentication ('etcdctl auth disable')"
+        let cause = "without TLS members would refuse the operator, so TLS stays enabled";
+        stall(cause, Remedy::set("spec.tls.enabled", true)).or(disable())
     } else {
         return None;
-    };
-    Some(ConditionReason::new(Reason::AuthenticationOn, message))
+    })
 }
 
 /// The reason and message for a change in progress.

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use crate::{
     archive::{Location, Store},
     bucket::{Bucket, Entries},
-    desired::{hash, pods::SECRET_MODE},
-    names::ARCHIVE_LABEL,
+    desired::{compare::hash, pods::SECRET_MODE},
+    names::{ARCHIVE_LABEL, ARCHIVE_VOLUME},
 };
 
 /// A pod under construction.
@@ -57,7 +57,7 @@ impl PodBuilder {
     fn use_volume(&mut self, pvc_name: &str, path: &str) {
         self.add_flag("archive", format!("/archive/{path}"));
         let source = json!({ "persistentVolumeClaim": { "claimName": pvc_name } });
-        self.add_mount("archive", "/archive", source);
+        self.add_mount(ARCHIVE_VOLUME, "/archive", source);
 
         // Most volumes attach to one node at a time, so all pods that use this PVC must run on the same node. The
         // scheduler places the first of them freely.

@@ -82,7 +82,11 @@ pub fn has_desired_fields<K: Serialize>(actual: &K, desired: &K) -> bool {
         let desired_entries = desired_list.as_ref().and_then(Value::as_array);
         desired_entries.into_iter().flatten().all(has_entry)
     });
-    has_shared_entries && has_fields_of(&actual, &desired)
+    // One more label in the selector of a Service would lead its clients nowhere.
+    let selector = "/spec/selector";
+    let has_same_selector =
+        desired["kind"] != "Service" || actual.pointer(selector) == desired.pointer(selector);
+    has_shared_entries && has_same_selector && has_fields_of(&actual, &desired)
 }
 
 /// Whether `actual` has everything in `desired`. Objects may have extra fields; arrays must match item by item.

@@ -21,7 +21,22 @@ pub(super) const SERVER_UID: i64 = 65532;
 /// File mode of mounted Secrets. They are readable by the group, because root owns them and the pod is not root.
 pub(crate) const SECRET_MODE: i32 = 0o440;
 
-/// Size limit of the volume with the marker files of used bootstrap records.
+/// The labels that keep a pod out of Istio, with sidecars or ambient, and out of Kuma. The NetworkPolicies admit neither
+/// a mesh's control plane nor its tunnels.
+const MESH_LABELS: [(&str, &str); 3] = [
+    ("sidecar.istio.io/inject", "false"),
+    ("istio.io/dataplane-mode", "none"),
+    ("kuma.io/sidecar-injection", "disabled"),
+];
+/// The annotation that keeps a pod out of Linkerd.
+const MESH_ANNOTATION: (&str, &str) = ("linkerd.io/inject", "disabled");
+
+/// The Cluster Autoscaler removes no node with an emptyDir, unless this annotation of the pod names the volume.
+const EXPENDABLE_VOLUMES: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
+
+/// The volume with the marker files of used bootstrap records.
+pub(super) const MARKER_VOLUME: &str = "marks";
+/// Its size limit.
 const MARKER_VOLUME_SIZE: &str = "4Mi";
 
 /// Flags for corruption checks. Members compare hashes after each compaction. A cluster might never compact, so they
@@ -52,10 +67,34 @@ impl Desired<'_> {
         annotations
     }
 
-    pub(crate) fn pod_labels(&self, number: i64) -> BTreeMap<String, String> {
+    /// The labels of all pods: those of the spec, and the operator's defaults.
+    pub(crate) fn shared_pod_labels(&self) -> BTreeMap<String, String> {
         let mut labels = self.configured_pod_labels();
         // Only the operator decides which pods the client Service selects.
         labels.remove(SERVING_LABEL);
+        // These meshes also read annotations of the same names, which a label would override.
+        let annotations = self.configured_pod_annotations();
+        for (key, value) in MESH_LABELS {
+            if !annotations.contains_key(key) {
+                labels
+                    .entry(key.to_owned())
+                    .or_insert_with(|| value.to_owned());
+            }
+        }
+        labels
+    }
+
+    /// The annotations of a pod with this emptyDir: those of the spec, and the operator's defaults.
+    pub(crate) fn pod_annotations(&self, empty_dir: &str) -> BTreeMap<String, String> {
+        let defaults = [MESH_ANNOTATION, (EXPENDABLE_VOLUMES, empty_dir)];
+        let mut annotations =
+            BTreeMap::from(defaults.map(|(key, value)| (key.to_owned(), value.to_owned())));
+        annotations.extend(self.configured_pod_annotations());
+        annotations
+    }
+
+    pub(crate) fn pod_labels(&self, number: i64) -> BTreeMap<String, String> {
+        let mut labels = self.shared_pod_labels();
         labels.extend(self.site_parts().labels);
         labels.extend(self.names.member_labels(number));
         labels
@@ -125,7 +164,7 @@ impl Desired<'_> {
                 { "name": "data", "persistentVolumeClaim": { "claimName": member } },
                 { "name": "record", "configMap": { "name": member, "optional": true } },
                 // The server notes here which bootstrap records it has used.
-                { "name": "marks", "emptyDir": { "sizeLimit": MARKER_VOLUME_SIZE } },
+                { "name": MARKER_VOLUME, "emptyDir": { "sizeLimit": MARKER_VOLUME_SIZE } },
             ],
         }));
         if let Some(affinity) = self.affinity() {
@@ -224,7 +263,7 @@ impl Desired<'_> {
                 { "name": "data", "mountPath": DATA_MOUNT_PATH },
                 // No subPath: the kubelet never refreshes a file that is mounted alone.
                 { "name": "record", "mountPath": "/record", "readOnly": true },
-                { "name": "marks", "mountPath": "/marks" },
+                { "name": MARKER_VOLUME, "mountPath": "/marks" },
             ],
         }));
 
@@ -259,13 +298,23 @@ impl Desired<'_> {
         container
     }
 
+    /// The repository of the server's image.
+    pub(crate) fn repository(&self) -> &str {
+        let image = self.spec.image.as_ref();
+        image
+            .and_then(|image| image.repository.as_deref())
+            .unwrap_or(&self.settings.server_image)
+    }
+
     /// The server's image.
     pub fn image(&self) -> String {
-        let image = self.spec.image.clone().unwrap_or_default();
-        let repository = image
-            .repository
-            .unwrap_or_else(|| self.settings.server_image.clone());
-        match image.digest {
+        let repository = self.repository();
+        match self
+            .spec
+            .image
+            .as_ref()
+            .and_then(|image| image.digest.as_ref())
+        {
             Some(digest) => format!("{repository}@{digest}"),
             None => format!("{repository}:{}", self.version),
         }

@@ -3,12 +3,12 @@
 use super::{Facts, updates::needs_update};
 use crate::{
     desired::access::ACCESS_FLAGS,
-    message::{ConditionReason, Reason},
+    message::{Reason, remedy::Remedy, stall::Stall},
     observed::pod::INVALID_FLAGS,
 };
 
 /// Reports a member whose server refuses its flags. This blocks no other member.
-pub(crate) fn invalid_flags(facts: &Facts<'_>) -> Option<ConditionReason> {
+pub(crate) fn invalid_flags(facts: &Facts<'_>) -> Option<Stall> {
     let mut members = facts.observed.members.iter();
     let (number, refused) = members.find_map(|(number, member)| {
         // A pod from an older spec is about to be updated anyway.
@@ -25,20 +25,25 @@ pub(crate) fn invalid_flags(facts: &Facts<'_>) -> Option<ConditionReason> {
     let member = facts.observed.names.member(number);
 
     // Some flags come from a field of the spec. If the server names such a flag, the message names that field.
-    let mut fields = ACCESS_FLAGS.iter();
-    if let Some((_, field)) = fields.find(|(flag, _)| refused.message.contains(flag)) {
-        let message = format!(
-            "member {member} refuses {field}: {}. Correct {field}: it then starts again. The other members keep running",
-            refused.message
-        );
-        return Some(ConditionReason::new(Reason::FieldRefused, message));
-    }
-    let message = format!(
-        "member {member} refuses its flags: {}. Correct {}: it then starts again. The other members keep running",
-        refused.message,
-        describe_extra_args(facts)
+    let field = ACCESS_FLAGS
+        .iter()
+        .find(|(flag, _)| refused.message.contains(flag));
+    let (reason, refused_part, part) = match field {
+        Some((_, field)) => (Reason::FieldRefused, *field, (*field).to_owned()),
+        None => (
+            Reason::InvalidExtraArgs,
+            "its flags",
+            describe_extra_args(facts),
+        ),
+    };
+    let cause = format!(
+        "member {member} refuses {refused_part}: {}",
+        refused.message
     );
-    Some(ConditionReason::new(Reason::InvalidExtraArgs, message))
+    Some(
+        Stall::new(reason, cause, Remedy::Correct(part))
+            .note("It then starts again. The other members keep running"),
+    )
 }
 
 /// Names the part of the spec that has the members' flags, for messages. It lists all extra flags, because a server

@@ -49,6 +49,43 @@ pub(crate) fn record_applied_settings(facts: &Facts<'_>, status: &mut EtcdCluste
 /// The spec for a new pod, with its version, if that is not the cluster's spec.
 pub fn held_spec(facts: &Facts<'_>, kind: PodKind) -> Option<EtcdClusterSpec> {
     let observed = facts.observed;
+    let held = held_settings(facts, kind);
+    let Some(repository) = held_repository(facts).filter(|_| kind == PodKind::Backup) else {
+        return held;
+    };
+    let mut spec = held.unwrap_or_else(|| EtcdClusterSpec {
+        version: Some(observed.version()),
+        ..observed.spec.clone()
+    });
+    let image = spec.image.get_or_insert_default();
+    image.repository.get_or_insert_with(|| repository.clone());
+    Some(spec)
+}
+
+/// The repository that pods for backups keep, until all members have the pods of this operator. Its default image may
+/// not exist. An archiver that cannot pull its own image has nothing to lose.
+fn held_repository<'a>(facts: &Facts<'a>) -> Option<&'a String> {
+    let observed = facts.observed;
+    let sets = observed.members.values().filter_map(live_stateful_set);
+    let older = sets
+        .filter(|set| set.template.full_hash != observed.template.full_hash)
+        .min_by_key(|set| {
+            (
+                set.is_edited(),
+                set.template.spec_hash == observed.template.spec_hash,
+            )
+        })?;
+    let backups = &observed.backups;
+    let of_members = older.repository.as_ref().filter(|_| !older.is_edited());
+    backups
+        .archiver_repository
+        .as_ref()
+        .or(of_members)
+        .filter(|_| !backups.lacks_image)
+}
+
+fn held_settings(facts: &Facts<'_>, kind: PodKind) -> Option<EtcdClusterSpec> {
+    let observed = facts.observed;
     // Only StatefulSets and the status count here, because the archiver is compared before members are queried.
     let sets = || {
         let members = observed.members.iter();

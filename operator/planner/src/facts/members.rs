@@ -1,7 +1,7 @@
 //! What follows from the observation about single members, and about the readiness of all.
 
 use contract::{Action, health};
-use crds::EtcdClusterStatus;
+use crds::{EtcdClusterStatus, status::OperationType};
 
 use crate::{
     facts::{Facts, pods::READY_TIMEOUT, quorum},
@@ -31,6 +31,11 @@ pub(crate) fn leaving_member(status: &EtcdClusterStatus) -> Option<i64> {
         .then_some(operation.member)
 }
 
+pub(crate) fn is_recovering(status: &EtcdClusterStatus) -> bool {
+    let operation = status.operation.as_ref();
+    operation.is_some_and(|operation| operation.r#type == OperationType::Recover)
+}
+
 /// Members whose pods are about to terminate permanently. New pods may be scheduled on their nodes.
 pub fn departing_members(facts: &Facts<'_>) -> Vec<i64> {
     let leaving = leaving_member(&facts.observed.status);
@@ -47,11 +52,9 @@ pub fn departing_members(facts: &Facts<'_>) -> Vec<i64> {
 
 /// The leaving member, if the operator may stop repairing and restarting it. Its removal needs a quorum, which may need
 /// its vote. So while there is no quorum, a leaving voter is kept running like any other member.
-pub(crate) fn unneeded_leaving_member(
-    facts: &Facts<'_>,
-    status: &EtcdClusterStatus,
-) -> Option<i64> {
-    leaving_member(status).filter(|number| facts.observed.has_quorum() || !facts.was_voter(*number))
+pub(crate) fn unneeded_leaving_member(facts: &Facts<'_>) -> Option<i64> {
+    leaving_member(&facts.status)
+        .filter(|number| facts.observed.has_quorum() || !facts.was_voter(*number))
 }
 
 /// Whether a member may have data of the cluster. Members without data are not discarded, and join later.
@@ -89,14 +92,16 @@ pub(crate) fn data_loss(facts: &Facts<'_>, number: i64) -> Option<ConditionReaso
         .then(|| ConditionReason::new(Reason::VolumeLost, message))
 }
 
-/// Whether a member is healthy and its pod is ready.
+/// Whether a member is healthy, has free space, has not failed the write of this pass, and has a ready pod.
 pub(crate) fn is_ready(facts: &Facts<'_>, number: i64) -> bool {
-    let pod = facts
-        .observed
-        .members
-        .get(&number)
-        .and_then(|member| member.pod.as_ref());
-    facts.is_healthy(number) && pod.is_some_and(|pod| pod.ready && !pod.deleting)
+    let serves = facts.observed.members.get(&number).is_some_and(|member| {
+        !matches!(member.write, Some(Err(_)))
+            && member
+                .pod
+                .as_ref()
+                .is_some_and(|pod| pod.ready && !pod.deleting)
+    });
+    serves && facts.is_healthy(number) && !facts.lacks_space(number)
 }
 
 pub(crate) fn ready_voter_count(facts: &Facts<'_>) -> usize {
@@ -157,20 +162,36 @@ fn has_quorum_that_rejects_operator(facts: &Facts<'_>) -> bool {
     serving.count() >= quorum(former_voters.len())
 }
 
-/// The message for a cluster without a quorum. It names the missing members.
-pub(crate) fn no_quorum_message(facts: &Facts<'_>) -> String {
+/// Whether the operator has no answer of a quorum, although clients may have one: enough members have a leader, or have
+/// a ready pod and do not answer the operator.
+pub(crate) fn is_out_of_sight(facts: &Facts<'_>) -> bool {
+    let former_voters = facts.members_with_run_record();
+    let may_serve = |number: &&i64| match facts.status_of(**number) {
+        Some(response) => response.leader != 0,
+        None => running_pod(&facts.observed.members[number]).is_some_and(|pod| pod.ready),
+    };
+    !facts.observed.has_quorum()
+        && former_voters.iter().filter(may_serve).count() >= quorum(former_voters.len())
+}
+
+/// Why no quorum has answered. It names the missing members.
+pub(crate) fn missing_answers(facts: &Facts<'_>) -> ConditionReason {
+    if facts.cluster_id.is_none() {
+        return ConditionReason::new(Reason::NoQuorum, "the cluster is not created yet");
+    }
+    if is_out_of_sight(facts) {
+        let message = "the members' pods are ready, but no quorum answers the operator, so clients may be served";
+        return ConditionReason::new(Reason::MemberOutOfReach, message);
+    }
     let former_voters = facts.members_with_run_record().into_iter();
     let unreachable_reasons: Vec<String> = former_voters
         .filter_map(|number| facts.unreachable_reason(number))
         .collect();
-    if unreachable_reasons.is_empty() {
-        "no quorum of members is healthy".to_owned()
-    } else {
-        format!(
-            "no quorum of members is healthy: {}. Bring them back: without a quorum no member can be replaced",
-            unreachable_reasons.join("; ")
-        )
+    let mut message = "no quorum of members is healthy".to_owned();
+    if !unreachable_reasons.is_empty() {
+        message += &format!(": {}", unreachable_reasons.join("; "));
     }
+    ConditionReason::new(Reason::NoQuorum, message)
 }
 
 /// A member's StatefulSet, unless it is being deleted.

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use crate::{
-    facts::Facts,
-    observed::{ObservedNode, member::ObservedMember},
+    facts::{Facts, members::running_pod},
+    observed::{
+        ObservedNode,
+        member::{ObservedMember, Volume},
+    },
     time::saturating_add,
 };
 
 /// How long a pod may be unschedulable before that is reported: a node may be being provisioned.
 pub(crate) const SCHEDULING_TIMEOUT: Duration = Duration::from_secs(300);
-
-/// The word in the scheduler's message when pod anti-affinity excludes nodes.
-const ANTI_AFFINITY: &str = "anti-affinity";
 
 /// A pod that is not ready for this long is stuck, not starting.
 pub(crate) const READY_TIMEOUT: Duration = Duration::from_secs(300);
@@ -46,27 +46,43 @@ pub(crate) fn scheduling_failure<'a>(facts: &Facts<'a>, number: i64) -> Option<&
     pod.problem.as_deref().filter(|_| is_overdue)
 }
 
-/// Whether a pod has long been unschedulable, and the scheduler names anti-affinity as one of the reasons.
-pub(crate) fn is_blocked_by_anti_affinity(facts: &Facts<'_>, number: i64) -> bool {
-    scheduling_failure(facts, number).is_some_and(|problem| problem.contains(ANTI_AFFINITY))
+/// Whether a pod finds no node while other pods have a required anti-affinity that the spec no longer has.
+pub(crate) fn is_crowded(facts: &Facts<'_>) -> bool {
+    let members = &facts.observed.members;
+    !facts.observed.spec.pod.has_required_anti_affinity()
+        && members
+            .values()
+            .filter_map(running_pod)
+            .any(|pod| pod.has_required_anti_affinity)
+        && members
+            .keys()
+            .any(|number| scheduling_failure(facts, *number).is_some())
+}
+
+/// Whether a successor that finds no node would get that of the old member: its pod needs the same, and nothing but a
+/// node is missing for its volumes.
+pub(crate) fn would_fit_in_place(facts: &Facts<'_>, number: i64, successor: i64) -> bool {
+    let members = &facts.observed.members;
+    let needs = |number| Some(&members.get(&number)?.pod.as_ref()?.needs);
+    let is_provided = |volume: &Volume| !volume.pending || volume.awaits_pod;
+    let volume = members
+        .get(&successor)
+        .and_then(|member| member.volume.as_ref());
+    scheduling_failure(facts, successor).is_some()
+        && needs(number) == needs(successor)
+        && volume.is_some_and(|volume| {
+            is_provided(volume) && volume.wal_volume().is_none_or(is_provided)
+        })
 }
 
 /// A message if Kubernetes creates no pod for a member: the API server accepted its StatefulSet, but refuses the pod.
-pub(crate) fn pod_creation_failure(
-    facts: &Facts<'_>,
-    number: i64,
-    member: &ObservedMember,
-) -> Option<String> {
+pub(crate) fn pod_creation_failure(facts: &Facts<'_>, member: &ObservedMember) -> Option<String> {
     let is_overdue =
         saturating_add(member.pod_missing_since?, FAILURE_TIMEOUT) < facts.observed.now;
-    let names = &facts.observed.names;
     is_overdue.then(|| {
-        format!(
-            "Kubernetes creates no pod for it. A ResourceQuota or an admission rule may forbid it, or its \
-             PriorityClass or service account may be missing. See 'kubectl -n {} describe statefulset {}'",
-            names.namespace,
-            names.member(number)
-        )
+        "Kubernetes creates no pod for it. A ResourceQuota or an admission rule may forbid it, or its PriorityClass or \
+         service account may be missing"
+            .to_owned()
     })
 }
 
@@ -89,6 +105,17 @@ pub(crate) fn is_ready_but_unresponsive(
     saturating_add(silent_since, READY_TIMEOUT) < facts.observed.now
         && !facts.is_responding(number)
         && facts.observed.migration.follower.is_none()
+        && !is_replacing_lost_ca(facts)
+}
+
+/// Whether members cannot know the operator's certificate yet, because the Secret of the client CA was lost.
+pub(crate) fn is_replacing_lost_ca(facts: &Facts<'_>) -> bool {
+    facts.observed.pki.client.as_ref().is_some_and(|authority| {
+        let has_just_switched = authority
+            .since
+            .is_some_and(|since| facts.observed.now < saturating_add(since, 2 * FAILURE_TIMEOUT));
+        authority.current.is_none() || (has_just_switched && !authority.old.is_empty())
+    })
 }
 
 /// Whether Kubernetes cannot reach a member's node. The member may still serve there. The pod's status also shows a

@@ -4,9 +4,9 @@ use crds::{EtcdBackup, requests::BackupPhase};
 use kube::ResourceExt;
 
 use crate::{
-    desired::TemplateId,
+    desired::template::TemplateId,
     facts::{Facts, ownership::moved_from},
-    message::{ConditionReason, Reason},
+    message::{ConditionReason, Reason, remedy::Remedy, stall::Stall},
     versions::{check, highest_version},
 };
 
@@ -33,20 +33,11 @@ pub(crate) fn pre_upgrade_backup<'a>(
     Some((name, etcd_backup))
 }
 
-/// Why an upgrade waits, while the base backup that must precede it is not complete.
-pub(crate) fn pending_upgrade_backup(facts: &Facts<'_>) -> Option<ConditionReason> {
+/// The name and phase of the base backup that must precede an upgrade, while it is not complete.
+pub(crate) fn pending_upgrade_backup(facts: &Facts<'_>) -> Option<(String, BackupPhase)> {
     let (name, etcd_backup) = pre_upgrade_backup(facts)?;
-    let advice = match etcd_backup.map(EtcdBackup::phase) {
-        Some(BackupPhase::Completed | BackupPhase::Expired) => return None,
-        Some(BackupPhase::Failed) => {
-            ", which failed. Delete it to retry, or set spec.backup.beforeUpgrade to false"
-        }
-        _ => "",
-    };
-    Some(ConditionReason::new(
-        Reason::AwaitingBackup,
-        format!("the upgrade waits for the EtcdBackup {name}{advice}"),
-    ))
+    let phase = etcd_backup.map_or(BackupPhase::Pending, EtcdBackup::phase);
+    (!matches!(phase, BackupPhase::Completed | BackupPhase::Expired)).then_some((name, phase))
 }
 
 /// Whether a pod or pod template was created from an older spec, and so needs a rolling update.
@@ -119,10 +110,14 @@ pub(crate) fn update_hold_reason(facts: &Facts<'_>, members: &[i64]) -> Option<C
 }
 
 /// Why members cannot change to `spec.version`. They keep their current version.
-pub(crate) fn version_problem(facts: &Facts<'_>) -> Option<ConditionReason> {
+pub(crate) fn version_problem(facts: &Facts<'_>) -> Option<Stall> {
     let cause = version_obstacle(facts, facts.observed.spec.version.as_deref()?)?;
-    let message = format!("{cause}. Nothing is changed until you correct spec.version");
-    Some(ConditionReason::new(Reason::VersionRefused, message))
+    let stall = Stall::new(
+        Reason::VersionRefused,
+        cause,
+        Remedy::correct("spec.version"),
+    );
+    Some(stall.note("Nothing is changed until then"))
 }
 
 /// Whether the spec raises the version of existing members.

@@ -20,7 +20,7 @@ use crate::{
         quorum,
         sites::is_standby,
     },
-    message::{ConditionReason, Reason},
+    message::{Reason, remedy::Remedy, stall::Stall},
     observed::member::{ObservedMember, Volume},
 };
 
@@ -126,24 +126,36 @@ fn desired_bytes(facts: &Facts<'_>) -> u64 {
 }
 
 /// Reports a volume size or quota in the spec that the databases do not fit into. No pod or PVC is created meanwhile.
-pub(crate) fn sizes_too_small(facts: &Facts<'_>) -> Option<ConditionReason> {
+pub(crate) fn sizes_too_small(facts: &Facts<'_>) -> Option<Stall> {
     volume_too_small(facts).or_else(|| quota_too_small(facts))
 }
 
 /// Reports a reduced `spec.storage.size` that the data does not fit into.
-fn volume_too_small(facts: &Facts<'_>) -> Option<ConditionReason> {
+fn volume_too_small(facts: &Facts<'_>) -> Option<Stall> {
     let mut volumes = facts
         .voter_numbers()
         .filter_map(|number| volume_of(facts, number));
     let is_reduced = volumes.any(|volume| is_size_reduced(volume, desired_bytes(facts)));
     (is_reduced && desired_bytes(facts) < min_volume_bytes(facts)).then(|| {
         let message = format!(
-            "spec.storage.size is {}, but the members' databases need at least {}, so no volume is made smaller. \
-             Increase it, or delete keys and defragment the members first",
+            "spec.storage.size is {}, but the members' databases need at least {}, so no volume is made smaller",
             facts.observed.spec.storage.size.0,
             quantity::format_rounded(min_volume_bytes(facts))
         );
-        ConditionReason::new(Reason::StorageTooSmall, message)
+        too_small(Reason::StorageTooSmall, message, "spec.storage.size")
+    })
+}
+
+fn too_small(reason: Reason, cause: String, field: &'static str) -> Stall {
+    Stall::new(reason, cause, Remedy::Increase(field))
+        .or(Remedy::DeleteKeys)
+        .note("After deleting keys, defragment the members")
+}
+
+/// Whether the spec asks for a larger volume than this member has.
+pub(crate) fn is_larger_volume_due(facts: &Facts<'_>, number: i64) -> bool {
+    volume_of(facts, number).is_some_and(|volume| {
+        volume.capacity.unwrap_or(volume.requested_bytes) < desired_bytes(facts)
     })
 }
 
@@ -227,7 +239,7 @@ fn layout_mismatch(facts: &Facts<'_>, number: i64, data: &Volume) -> Option<Stri
 
 /// Reports a reduced quota that the databases already exceed. No pod is created with it, because the first such member
 /// would block all writes.
-pub(crate) fn quota_too_small(facts: &Facts<'_>) -> Option<ConditionReason> {
+pub(crate) fn quota_too_small(facts: &Facts<'_>) -> Option<Stall> {
     let observed = facts.observed;
     let quota = observed
         .spec
@@ -253,11 +265,11 @@ pub(crate) fn quota_too_small(facts: &Facts<'_>) -> Option<ConditionReason> {
     (largest >= quota).then(|| {
         let message = format!(
             "spec.etcd.quotaBackendBytes is {}, but the members' databases have {}: writes would be refused, so the \
-             change is not rolled out. Increase it, or delete keys and defragment the members first",
+             change is not rolled out",
             quantity::format_rounded(quota),
             quantity::format_rounded(largest),
         );
-        ConditionReason::new(Reason::QuotaTooSmall, message)
+        too_small(Reason::QuotaTooSmall, message, "spec.etcd.quotaBackendBytes")
     })
 }
 
@@ -273,9 +285,10 @@ pub(crate) fn are_volumes_expendable(facts: &Facts<'_>) -> bool {
         .any(|name| name == "orphan")
         || !observed.foreign.is_empty()
         || sets.any(|set| set.is_orphaned);
-    observed.spec.storage.retain.on_delete == RetainPolicy::Delete
-        && !(observed.deleting && is_orphaning)
-        && !lacks_final_base(facts)
+    // The deletion of the CRD passes no admission policy.
+    let is_retained = observed.spec.storage.retain.on_delete != RetainPolicy::Delete
+        || observed.spec.deletion_protection;
+    !(is_retained || (observed.deleting && is_orphaning) || lacks_final_base(facts))
 }
 
 /// Whether `spec.backup.beforeDeletion` asks for a base that is not in the archive yet.

@@ -8,15 +8,22 @@
 
 use std::{cmp::Reverse, time::Duration};
 
-use crds::{EtcdClusterStatus, cluster::RepairMode, status::Reclaimed};
+use crds::{cluster::RepairMode, status::Reclaimed};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::{
     etcd::{Alarm, AlarmKind, StatusReport},
-    facts::{Facts, volumes::DEFAULT_QUOTA},
+    facts::{
+        Facts,
+        volumes::{DEFAULT_QUOTA, is_larger_volume_due},
+    },
     maintenance::defrag::defragment_step,
-    message::Reason,
-    step::{EtcdStep, Step, leadership::transfer_leadership, verdict::Verdict},
+    message::{Reason, normalize_message, remedy::Remedy, stall::Stall},
+    names::REPLACE,
+    step::{
+        EtcdStep, Step, change::StatusChange, leadership::step_down, verdict::Verdict,
+        wait::Awaited,
+    },
     time::saturating_add,
 };
 
@@ -36,24 +43,30 @@ const COMPACTION_TIMEOUT: Duration = Duration::from_secs(60);
 const DISARM_PERIOD: Duration = Duration::from_secs(60);
 
 /// The next step to clear the active alarms.
-pub(crate) fn clear_alarms(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
+pub(crate) fn clear_alarms(facts: &Facts<'_>) -> Option<Verdict> {
     let observed = facts.observed;
     if !observed.has_quorum() {
         return None;
     }
     // Another cluster may accept writes by now.
     if let Some(fence) = observed.migration_fence() {
-        return Some(Verdict::stalled(
-            Reason::FencedByMigration,
-            fence.describe(),
-        ));
+        return Some(
+            Stall::new(
+                Reason::FencedByMigration,
+                fence.problem(),
+                Remedy::elsewhere(normalize_message(fence.remedy())),
+            )
+            .into(),
+        );
     }
     if facts.has_corrupt_alarm() {
         return clear_corrupt_alarm(facts);
     }
     let is_no_space = |alarm: &&Alarm| alarm.kind == AlarmKind::NoSpace;
     let alarm = observed.alarms.iter().find(is_no_space)?;
-    clear_no_space_alarm(facts, status, *alarm)
+    let mut attempt = facts.status.reclaimed.clone();
+    let verdict = clear_no_space_alarm(facts, &mut attempt, *alarm)?;
+    Some(verdict.with(StatusChange::Reclaimed(attempt)))
 }
 
 fn clear_corrupt_alarm(facts: &Facts<'_>) -> Option<Verdict> {
@@ -71,31 +84,41 @@ fn clear_corrupt_alarm(facts: &Facts<'_>) -> Option<Verdict> {
     }
     if facts.observed.is_hashing {
         let message = "the members' data differs: comparing hashes to find the corrupt ones";
-        return Some(Verdict::working(Step::Wait, Reason::ComparingKeys, message));
+        return Some(Verdict::wait(
+            Awaited::Maintenance(None),
+            Reason::ComparingKeys,
+            message,
+        ));
     }
-    Some(Verdict::stalled(
-        Reason::CorruptUndecided,
-        "requests are refused: the members' data differs, and no majority has the same data, so the operator cannot \
-         tell which is right. Compare the members ('etcdctl endpoint hashkv --cluster') and name the wrong ones in the \
-         annotation cairn.dev/replace, or restore the cluster from a snapshot (documentation: 'Recover from a lost \
-         quorum')",
-    ))
+    let cause = "requests are refused: the members' data differs, and no majority has the same data, so the operator \
+                 cannot tell which is right";
+    let compare = format!(
+        "compare the members ('etcdctl endpoint hashkv --cluster') and name the wrong ones in the annotation {REPLACE}"
+    );
+    Some(
+        Stall::new(Reason::CorruptUndecided, cause, Remedy::Elsewhere(compare))
+            .or(Remedy::Restore)
+            .into(),
+    )
 }
 
 fn clear_no_space_alarm(
     facts: &Facts<'_>,
-    status: &mut EtcdClusterStatus,
+    reclaimed: &mut Option<Reclaimed>,
     alarm: Alarm,
 ) -> Option<Verdict> {
     let observed = facts.observed;
-    let stalled = |message: &str| Some(Verdict::stalled(Reason::NoSpace, message));
+
     let working =
         |step, message: &str| Some(Verdict::working(step, Reason::ReclaimingSpace, message));
     if observed.spec.repair.mode == RepairMode::Manual {
-        return stalled(
-            "writes are refused: a database has reached its quota, or a disk is nearly full. spec.repair.mode is \
-             Manual: delete keys or raise the quota, compact, defragment each member, then disarm the alarm ('etcdctl \
-             alarm disarm')",
+        let cause = "a database has reached its quota, or a disk is nearly full. spec.repair.mode is Manual";
+        let by_hand = "delete keys or raise the quota, compact, defragment each member, then disarm the alarm \
+                       ('etcdctl alarm disarm')";
+        return Some(
+            no_space(cause, Remedy::elsewhere(by_hand))
+                .or(Remedy::set("spec.repair.mode", "Auto"))
+                .into(),
         );
     }
 
@@ -119,8 +142,8 @@ fn clear_no_space_alarm(
         .iter()
         .map(|(_, response)| response.revision)
         .max()?;
-    let attempt = status.reclaimed.take().filter(is_current_attempt);
-    let attempt = status.reclaimed.insert(attempt.unwrap_or(Reclaimed {
+    let attempt = reclaimed.take().filter(is_current_attempt);
+    let attempt = reclaimed.insert(attempt.unwrap_or(Reclaimed {
         revision,
         since: Time(observed.now),
         disarmed_at: None,
@@ -139,7 +162,7 @@ fn clear_no_space_alarm(
         }
         None => {
             return working(
-                Step::Wait,
+                Step::Wait(Awaited::Maintenance(None)),
                 "waiting for a member to report its oldest revision",
             );
         }
@@ -161,28 +184,68 @@ fn clear_no_space_alarm(
     if member_near_quota.is_some()
         && observed.now < saturating_add(attempt.since.0, COMPACTION_TIMEOUT)
     {
-        return working(Step::Wait, "waiting for the compaction to finish");
+        return working(
+            Step::Wait(Awaited::Maintenance(None)),
+            "waiting for the compaction to finish",
+        );
     }
     if member_near_quota.is_some() {
-        return stalled(
-            "writes are refused: the databases have reached the quota even after a compaction. Delete keys that you do \
-             not need (deletions are accepted), or increase spec.etcd.quotaBackendBytes. The operator does the rest \
-             within ten minutes",
+        let stall = no_space(
+            "the databases have reached the quota even after a compaction",
+            Remedy::Increase("spec.etcd.quotaBackendBytes"),
+        );
+        return Some(
+            stall
+                .or(Remedy::DeleteKeys)
+                .note("Deletions are accepted. The operator does the rest within ten minutes")
+                .into(),
+        );
+    }
+    Some(disarm_unless_disks_are_full(facts, attempt, alarm))
+}
+
+fn no_space(cause: &str, remedy: Remedy) -> Stall {
+    Stall::new(
+        Reason::NoSpace,
+        format!("writes are refused: {cause}"),
+        remedy,
+    )
+}
+
+/// The step once all databases are small.
+fn disarm_unless_disks_are_full(
+    facts: &Facts<'_>,
+    attempt: &mut Reclaimed,
+    alarm: Alarm,
+) -> Verdict {
+    let observed = facts.observed;
+    let working = |step, message: &str| Verdict::working(step, Reason::ReclaimingSpace, message);
+
+    let mut full = facts
+        .voter_numbers()
+        .filter(|voter| facts.lacks_space(*voter));
+    if let Some(member) = full.find(|voter| is_larger_volume_due(facts, *voter)) {
+        return working(
+            Step::Wait(Awaited::Volume(member)),
+            "writes are refused until the members have larger volumes",
         );
     }
 
-    // If the alarm keeps returning although the databases are small, the cause must be a full disk.
+    // Members disarm their own alarm about full disks. If another keeps returning although the databases are
+    // small, the cause must be a full disk too.
     let first_disarmed_at = attempt.disarmed_at.get_or_insert(Time(observed.now));
-    if observed.now < saturating_add(first_disarmed_at.0, DISARM_PERIOD) {
+    if alarm.member != contract::health::LOW_SPACE_ALARM_ID
+        && observed.now < saturating_add(first_disarmed_at.0, DISARM_PERIOD)
+    {
         working(
             Step::Etcd(EtcdStep::Disarm(alarm)),
             "there is space again: disarming the alarm",
         )
     } else {
-        stalled(
-            "writes are refused: a member keeps raising the NOSPACE alarm although its database is small, so its disk \
-             is nearly full. Increase spec.storage.size, or free space on the disk",
-        )
+        let cause = "a member keeps raising the NOSPACE alarm although its database is small, so its disk is nearly full";
+        no_space(cause, Remedy::Increase("spec.storage.size"))
+            .or(Remedy::elsewhere("free space on the disk"))
+            .into()
     }
 }
 
@@ -190,10 +253,7 @@ fn clear_no_space_alarm(
 /// quorum without it: writes are blocked anyway, and with one of three members down the alarm could never be cleared.
 fn reclaim_space(facts: &Facts<'_>, number: i64) -> Option<Step> {
     let member = facts.observed.members.get(&number)?;
-    if facts.voters.len() > 1 && facts.is_leader(number) {
-        return Some(transfer_leadership(facts, number, member).unwrap_or(Step::Wait));
-    }
-    defragment_step(number, member)
+    step_down(facts, number, member).or_else(|| defragment_step(number, member))
 }
 
 /// The voters that respond, the leader last. Learners refuse to be defragmented.

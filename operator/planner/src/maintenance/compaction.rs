@@ -6,12 +6,12 @@
 
 use std::time::Duration;
 
-use crds::{EtcdClusterStatus, cluster::RepairMode, status::NextCompaction};
+use crds::{cluster::RepairMode, status::NextCompaction};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::{
     facts::Facts,
-    step::{EtcdStep, Step, deferred::is_deferred, verdict::Verdict},
+    step::{EtcdStep, Step, change::StatusChange, deferred::is_deferred, verdict::Verdict},
     time::saturating_add,
 };
 
@@ -32,7 +32,15 @@ fn has_storage_limits(facts: &Facts<'_>) -> bool {
     })
 }
 
-pub(crate) fn compact_early(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
+pub(crate) fn compact_early(facts: &Facts<'_>) -> Option<Verdict> {
+    let mut planned = facts.status.next_compaction.clone();
+    let verdict =
+        plan_compaction(facts, &mut planned).map_or_else(Verdict::pass, Verdict::without_reason);
+    Some(verdict.with(StatusChange::NextCompaction(planned)))
+}
+
+/// Updates the planned compaction, and returns its step once it is due.
+fn plan_compaction(facts: &Facts<'_>, planned: &mut Option<NextCompaction>) -> Option<Step> {
     let observed = facts.observed;
     let repair = &observed.spec.repair;
     if !repair
@@ -40,7 +48,7 @@ pub(crate) fn compact_early(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -
         .unwrap_or(repair.mode == RepairMode::Auto)
         || !observed.alarms.is_empty()
     {
-        status.next_compaction = None;
+        *planned = None;
         return None;
     }
     // A member that lags would show an old revision, or a size from before the last compaction.
@@ -51,23 +59,20 @@ pub(crate) fn compact_early(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -
     )?;
     let (used, quota) = (leader.db_in_use, leader.db_quota);
     if quota == 0 || used.saturating_mul(100) <= quota.saturating_mul(UNTOUCHED_PERCENT) {
-        status.next_compaction = None;
+        *planned = None;
         return None;
     }
 
     let at_bytes = (used + quota.saturating_sub(used).div_ceil(3).max(1)).cast_signed();
     let is_done = |next: &NextCompaction| next.at_bytes == 0 && observed.compacted == Some(true);
-    let pending = status
-        .next_compaction
+    let pending = planned
         .take()
         .filter(|next| next.revision <= leader.revision && !is_done(next));
-    let next = status
-        .next_compaction
-        .insert(pending.unwrap_or(NextCompaction {
-            revision: leader.revision,
-            at_bytes,
-            at_time: None,
-        }));
+    let next = planned.insert(pending.unwrap_or(NextCompaction {
+        revision: leader.revision,
+        at_bytes,
+        at_time: None,
+    }));
     let retention = RETENTION_BY_PERCENT.into_iter().find(|(percent, _)| {
         used.saturating_mul(100) > quota.saturating_mul(*percent) && has_storage_limits(facts)
     });
@@ -94,6 +99,5 @@ pub(crate) fn compact_early(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -
 
     next.at_bytes = 0;
     let step = Step::Etcd(EtcdStep::CompactEarly(next.revision));
-    (observed.compacted == Some(false) && !is_deferred(facts, step.name()))
-        .then(|| Verdict::without_reason(step))
+    (observed.compacted == Some(false) && !is_deferred(facts, step.name())).then_some(step)
 }

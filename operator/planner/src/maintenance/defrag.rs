@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use crds::{
-    EtcdClusterStatus,
     cluster::Defrag,
     quantity,
     status::{DefragCause, DefragRun, DefragStatus, Operation, OperationType},
@@ -15,14 +14,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::{
     facts::{Facts, members::are_all_ready},
-    message::{ConditionReason, Reason},
+    message::{Reason, remedy::Remedy, stall::Stall},
     names::DEFRAGMENT,
     observed::member::ObservedMember,
     schedule::Schedule,
     step::{
-        EtcdStep, Step,
-        leadership::transfer_leadership,
-        operation::{begin_operation, new_operation},
+        EtcdStep, Step, change::StatusChange, leadership::step_down, operation::new_operation,
         verdict::Verdict,
     },
     time::saturating_add,
@@ -42,11 +39,11 @@ const MAX_RUN_TIME: Duration = Duration::from_secs(3 * 3600);
 const MAX_HISTORY: usize = 10;
 
 /// Begins a run when one is due, and defragments the next member.
-pub(crate) fn defragment(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
+pub(crate) fn defragment(facts: &Facts<'_>) -> Option<Verdict> {
     if facts.cluster_id.is_none() || !facts.observed.has_quorum() {
         return None;
     }
-    let mut defrag_status = status.defrag.take().unwrap_or_default();
+    let mut defrag_status = facts.status.defrag.clone().unwrap_or_default();
     let schedule_error = update_next_run_time(facts, &mut defrag_status).err();
     if let Some(run) = &mut defrag_status.run {
         // If the clock was set back, move the start back too. Otherwise finished members would not count as done.
@@ -67,20 +64,23 @@ pub(crate) fn defragment(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> O
 
     let next_in_run = next_member(facts, &defrag_status).zip(defrag_status.run.clone());
     // An empty state is left out of the status.
-    status.defrag =
-        Some(defrag_status).filter(|defrag_status| *defrag_status != DefragStatus::default());
+    let change = StatusChange::Defrag(
+        Some(defrag_status).filter(|defrag_status| *defrag_status != DefragStatus::default()),
+    );
     if let Some((member, run)) = next_in_run {
         let mut operation = new_operation(facts.observed, OperationType::Defragment, member, None);
         operation.id = format!("{}-{}", operation.id, run.started_at.0.as_second());
-        begin_operation(status, &operation);
-        return defragment_member(facts, &operation);
+        let verdict = defragment_member(facts, &operation).unwrap_or_else(Verdict::pass);
+        return Some(verdict.with(change).in_operation(operation));
     }
-    schedule_error.map(|error| {
-        Verdict::stalled(
+    let stall = schedule_error.map(|error| {
+        Stall::new(
             Reason::InvalidSchedule,
-            format!("{error}. Correct spec.defrag"),
+            error,
+            Remedy::correct("spec.defrag"),
         )
-    })
+    });
+    Some(Verdict::pass().with(change).stalled_by(stall))
 }
 
 /// The next step for the member that is being defragmented.
@@ -92,11 +92,8 @@ pub(crate) fn defragment_member(facts: &Facts<'_>, operation: &Operation) -> Opt
         Some(Verdict::working(step, Reason::Defragmenting, message))
     };
     let member = facts.observed.members.get(&number)?;
-    if facts.is_leader(number) && facts.voters.len() > 1 {
-        return match transfer_leadership(facts, number, member) {
-            Some(step) => working(step, "transferring leadership before the defragmentation"),
-            None => working(Step::Wait, "waiting for a member that can become leader"),
-        };
+    if let Some(step) = step_down(facts, number, member) {
+        return working(step, "transferring leadership before the defragmentation");
     }
     working(defragment_step(number, member)?, "defragmenting")
 }
@@ -111,12 +108,9 @@ pub(crate) fn defragment_step(member: i64, observed_member: &ObservedMember) -> 
 }
 
 /// Whether the operation's member is still the next one to defragment.
-pub(crate) fn is_defragmentation_needed(
-    facts: &Facts<'_>,
-    status: &EtcdClusterStatus,
-    operation: &Operation,
-) -> bool {
-    status
+pub(crate) fn is_defragmentation_needed(facts: &Facts<'_>, operation: &Operation) -> bool {
+    facts
+        .status
         .defrag
         .as_ref()
         .and_then(|defrag_status| next_member(facts, defrag_status))
@@ -305,8 +299,11 @@ fn matches_rule(facts: &Facts<'_>, number: i64) -> bool {
 }
 
 /// Reports maintenance windows that cannot be parsed, and so never open.
-pub(crate) fn invalid_windows(facts: &Facts<'_>) -> Option<ConditionReason> {
+pub(crate) fn invalid_windows(facts: &Facts<'_>) -> Option<Stall> {
     let error = facts.observed.maintenance.parse_error.as_ref()?;
-    let message = format!("{error}. Correct spec.maintenanceWindows");
-    Some(ConditionReason::new(Reason::InvalidSchedule, message))
+    Some(Stall::new(
+        Reason::InvalidSchedule,
+        error,
+        Remedy::correct("spec.maintenanceWindows"),
+    ))
 }

@@ -5,9 +5,9 @@ use contract::Action;
 use crate::{
     facts::Facts,
     members::create::{create_objects, refuse_replaced_volume},
-    message::Reason,
+    message::{Reason, remedy::Remedy, stall::Stall},
     observed::member::ObservedMember,
-    step::{RecordStep, Step, members::new_record, verdict::Verdict},
+    step::{RecordStep, Step, members::new_record, verdict::Verdict, wait::Awaited},
 };
 
 /// The next step for the first member; `None` once its bootstrap record says `run`, which marks it as a full member.
@@ -30,7 +30,10 @@ pub(crate) fn bootstrap(facts: &Facts<'_>, number: i64) -> Option<Verdict> {
         return if record.is_some_and(|record| record.action == Action::Run) {
             None
         } else {
-            working(Step::Wait, "waiting until the new cluster is healthy")
+            working(
+                Step::Wait(Awaited::Members),
+                "waiting until the new cluster is healthy",
+            )
         };
     }
 
@@ -39,7 +42,7 @@ pub(crate) fn bootstrap(facts: &Facts<'_>, number: i64) -> Option<Verdict> {
     }
     let observed_member = facts.observed.members.get(&number)?;
     let Some(pod) = observed_member.pod.as_ref().filter(|pod| !pod.deleting) else {
-        return working(Step::Wait, "waiting for its pod");
+        return working(Step::Wait(Awaited::Pod(number)), "waiting for its pod");
     };
     let new_cluster_record = observed_member
         .bootstrap_record()
@@ -47,13 +50,19 @@ pub(crate) fn bootstrap(facts: &Facts<'_>, number: i64) -> Option<Verdict> {
     if new_cluster_record
         .is_some_and(|record| record.member_pod_uid.as_ref() == Some(&pod.preconditions.uid))
     {
-        return working(Step::Wait, "bootstrapping the cluster");
+        return working(
+            Step::Wait(Awaited::Pod(number)),
+            "bootstrapping the cluster",
+        );
     }
 
     let volume = observed_member.volume.as_ref()?;
     // The bootstrap record is tied to the PVC's UID. So wait while the PVC is Pending and may still be recreated.
     if volume.pending || volume.wal_volume().is_some_and(|wal| wal.pending) {
-        return working(Step::Wait, "waiting for its volume");
+        return working(
+            Step::Wait(Awaited::Volume(number)),
+            "waiting for its volume",
+        );
     }
     if let Some(refused) =
         refuse_replaced_volume(&member, observed_member, &volume.preconditions.uid)
@@ -68,11 +77,17 @@ pub(crate) fn bootstrap(facts: &Facts<'_>, number: i64) -> Option<Verdict> {
     let may_bootstrap = matches!(action, Some(Action::Hold | Action::New));
     // A PVC with a cluster ID already holds data, so it never bootstraps either.
     if facts.observed.members.len() > 1 || !may_bootstrap || volume.cluster_id.is_some() {
-        return Some(Verdict::stalled(
-            Reason::AdoptionRequired,
-            "members of this cluster exist, but none reports an etcd cluster ID, so no new cluster is created over \
-             their data. If none holds data, delete the EtcdCluster with its PVCs and create it again",
-        ));
+        let cause = "members of this cluster exist, but none reports an etcd cluster ID, so no new cluster is created \
+                     over their data";
+        return Some(
+            Stall::choice(
+                Reason::AdoptionRequired,
+                cause,
+                "If none holds data",
+                Remedy::StartOver,
+            )
+            .into(),
+        );
     }
 
     let mut record = new_record(facts, number, Action::New, Some(&pod.preconditions.uid));

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use crds::{
-    EtcdClusterStatus,
     cluster::RepairMode,
     duration,
     status::{Operation, OperationType},
@@ -16,10 +15,10 @@ use crate::{
         members::{data_loss, drain_reason},
         volumes::{depends_on_deleted_volumes, volume_mismatch},
     },
-    message::{ConditionReason, Reason},
+    message::{ConditionReason, Reason, remedy::Remedy, stall::Stall},
     names::REPLACE,
     observed::pod::DISK_FAILED,
-    step::{Step, verdict::Verdict},
+    step::{change::StatusChange, verdict::Verdict, wait::Awaited},
     time::saturating_add,
 };
 
@@ -157,18 +156,13 @@ fn due_at(facts: &Facts<'_>, number: i64, urgency: Urgency) -> Option<Timestamp>
 }
 
 /// Why `spec.repair` does not allow a replacement now.
-pub(crate) fn hold_back(
-    facts: &Facts<'_>,
-    status: &EtcdClusterStatus,
-    number: i64,
-    cause: &Cause,
-) -> Option<Verdict> {
+pub(crate) fn hold_back(facts: &Facts<'_>, number: i64, cause: &Cause) -> Option<Verdict> {
     let observed = facts.observed;
     let ConditionReason { reason, message } = cause.reason.clone();
     let member = observed.names.member(number);
-    let wait = |explanation: String| {
-        Some(Verdict::working(
-            Step::Wait,
+    let wait = |awaited, explanation: String| {
+        Some(Verdict::wait(
+            awaited,
             reason,
             format!("{message}; {explanation}"),
         ))
@@ -176,47 +170,56 @@ pub(crate) fn hold_back(
     let is_requested =
         cause.urgency == Urgency::VolumeMismatch || observed.members_to_replace.contains(&number);
     if observed.spec.repair.mode == RepairMode::Manual && !is_requested {
-        let remedy = format!(
-            "spec.repair.mode is Manual: fix the cause, or replace the member with 'kubectl -n {} annotate etcd {} \
-             --overwrite cairn.dev/replace={member}'",
-            observed.names.namespace, observed.names.cluster
+        let cause = format!("{message}. spec.repair.mode is Manual");
+        let stall = Stall::choice(
+            reason,
+            cause,
+            "To replace the member",
+            Remedy::Annotate(REPLACE, member),
         );
-        return Some(Verdict::stalled(reason, format!("{message}. {remedy}")));
+        return Some(stall.or(Remedy::BringBack(vec![number])).into());
     }
 
     match due_at(facts, number, cause.urgency) {
         Some(due) if due <= observed.now => {}
-        Some(due) => return wait(format!("it is replaced after {due} unless it recovers")),
-        None => return wait("it will be replaced unless it recovers".to_owned()),
+        Some(due) => {
+            return wait(
+                Awaited::Time(due),
+                format!("it is replaced after {due} unless it recovers"),
+            );
+        }
+        None => {
+            return wait(
+                Awaited::Members,
+                "it will be replaced unless it recovers".to_owned(),
+            );
+        }
     }
     if !is_requested
         && !depends_on_deleted_volumes(facts)
-        && let Some(until) = rate_limited_until(facts, status)
+        && let Some(until) = rate_limited_until(facts)
     {
         let limit = observed.spec.repair.max_per_hour;
-        return wait(format!(
-            "{limit} members were replaced within an hour; the next replacement is after {until}. Find the cause of the \
-             failures"
-        ));
+        let explanation = format!(
+            "{limit} members were replaced within an hour; the next replacement is after {until}"
+        );
+        return wait(Awaited::Attempt(Some(number)), explanation);
     }
     None
 }
 
 /// Whether a member of a standby is replaced now (`Ok`), or why that waits. `None` if it stays.
-pub(crate) fn judge_standby_member(
-    facts: &Facts<'_>,
-    status: &EtcdClusterStatus,
-    number: i64,
-) -> Option<Result<(), Verdict>> {
+pub(crate) fn judge_standby_member(facts: &Facts<'_>, number: i64) -> Option<Result<(), Verdict>> {
     // Its successor comes after it, so a wrong size or StorageClass would cost a member.
     let cause = replacement_cause(facts, number)
         .filter(|cause| cause.urgency != Urgency::VolumeMismatch)?;
-    Some(hold_back(facts, status, number, &cause).map_or(Ok(()), Err))
+    Some(hold_back(facts, number, &cause).map_or(Ok(()), Err))
 }
 
 /// When the next replacement is allowed, if `spec.repair.maxPerHour` is reached.
-fn rate_limited_until(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Timestamp> {
-    let expiry_times = status
+fn rate_limited_until(facts: &Facts<'_>) -> Option<Timestamp> {
+    let expiry_times = facts
+        .status
         .replacements
         .iter()
         .map(|started_at| saturating_add(started_at.0, RATE_LIMIT_PERIOD.unsigned_abs()));
@@ -231,39 +234,35 @@ fn rate_limited_until(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<T
 }
 
 /// Records a replacement for the rate limit, if the operator decided on it itself.
-pub(crate) fn record_replacement(
-    facts: &Facts<'_>,
-    status: &mut EtcdClusterStatus,
-    operation: &Operation,
-) {
+pub(crate) fn record_replacement(facts: &Facts<'_>, operation: &Operation) -> Option<StatusChange> {
     let number = operation.member;
     let is_volume_update = replacement_cause(facts, number)
         .is_some_and(|cause| cause.urgency == Urgency::VolumeMismatch);
     let is_automatic = facts.full_members().contains(&number)
         && !is_volume_update
         && !facts.observed.members_to_replace.contains(&number);
-    if operation.r#type == OperationType::Replace && is_automatic {
-        let now = facts.observed.now;
-        let recent =
-            |begun: &Timestamp| saturating_add(*begun, RATE_LIMIT_PERIOD.unsigned_abs()) > now;
-        status.replacements.retain(|begun| recent(&begun.0));
-        status.replacements.push(operation.started_at.clone());
-    }
+    (operation.r#type == OperationType::Replace && is_automatic).then(|| {
+        let mut times = facts.status.replacements.clone();
+        times.retain(|begun| {
+            saturating_add(begun.0, RATE_LIMIT_PERIOD.unsigned_abs()) > facts.observed.now
+        });
+        times.push(operation.started_at.clone());
+        StatusChange::Replacements(times)
+    })
 }
 
-/// How a user can cancel the replacement that needs this successor, for messages. The old member then stays.
-pub(crate) fn describe_cancellation(facts: &Facts<'_>, successor: i64) -> Option<String> {
+/// How a user can cancel the replacement that needs this successor. The old member then stays.
+pub(crate) fn cancellation(facts: &Facts<'_>, successor: i64) -> Option<Remedy> {
     let operation = facts.observed.status.operation.as_ref()?;
     let number = operation.member;
     let is_replacing_voter = operation.r#type == OperationType::Replace && facts.is_voter(number);
     let cause = replacement_cause(facts, number)
         .filter(|_| is_replacing_voter && operation.partner == Some(successor))?;
-    let member = facts.observed.names.member(number);
     Some(match cause.urgency {
-        Urgency::VolumeMismatch => "revert spec.storage".to_owned(),
+        Urgency::VolumeMismatch => Remedy::correct("spec.storage"),
         _ if facts.observed.members_to_replace.contains(&number) => {
-            format!("remove {member} from the annotation {REPLACE}")
+            Remedy::RemoveAnnotation(REPLACE)
         }
-        _ => format!("bring member {member} back"),
+        _ => Remedy::BringBack(vec![number]),
     })
 }

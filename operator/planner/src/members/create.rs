@@ -8,12 +8,13 @@ use crate::{
         Facts, hex,
         volumes::{MemberPvc, sizes_too_small},
     },
-    message::Reason,
+    message::{Reason, remedy::Remedy, stall::Stall},
     observed::member::ObservedMember,
     step::{
         RecordStep, SetStep, Step, VolumeStep, WalStep,
         members::{create_wal_volume, new_record},
         verdict::Verdict,
+        wait::Awaited,
     },
 };
 
@@ -30,7 +31,7 @@ pub(crate) fn create_objects(facts: &Facts<'_>, number: i64) -> Option<Step> {
     }
     // No member is created while the spec's quota would block all writes, or its volume size would not hold the data.
     if sizes_too_small(facts).is_some() {
-        return Some(Step::Wait);
+        return Some(Step::Wait(Awaited::Sizes));
     }
 
     let Some(record) = member.bootstrap_record() else {
@@ -48,15 +49,19 @@ pub(crate) fn create_objects(facts: &Facts<'_>, number: i64) -> Option<Step> {
     Some(match &member.volume {
         None if record.action == Action::Hold => Step::Volume(VolumeStep::CreateVolume(number)),
         // The member's volume is lost, and must not be replaced by an empty one.
-        None => Step::Wait,
+        None => Step::Wait(Awaited::Volume(number)),
         // A Pending PVC is being recreated. The new one needs the same name, so the old one must be gone first.
-        Some(volume) if volume.deleting && volume.pending => Step::Wait,
+        Some(volume) if volume.deleting && volume.pending => {
+            Step::Wait(Awaited::Removal("pvc", facts.observed.names.member(number)))
+        }
         // The member's WAL is lost, and must not be replaced by an empty one.
-        Some(volume) if volume.lacks_wal() && record.action != Action::Hold => Step::Wait,
-        Some(volume) => match create_wal_volume(number, volume) {
+        Some(volume) if volume.lacks_wal() && record.action != Action::Hold => {
+            Step::Wait(Awaited::Volume(number))
+        }
+        Some(volume) => match create_wal_volume(facts, number, volume) {
             Some(step) => step,
             // The rule MaintainCertificates issues the member's certificates as soon as a CA can sign them.
-            None if !facts.has_certificates(number) => Step::Wait,
+            None if !facts.has_certificates(number) => Step::Wait(Awaited::Certificates),
             None => Step::Set(SetStep::CreateSet(number)),
         },
     })
@@ -78,12 +83,15 @@ fn recreate_pending_volume(
     let is_outdated = |pvc: &MemberPvc<'_>| has_never_started && pvc.needs_recreation();
     let pvc = MemberPvc::of_member(facts, member, volume).find(is_outdated)?;
     Some(match &observed_member.stateful_set {
-        Some(set) if set.deleting => Step::Wait,
+        Some(set) if set.deleting => Step::Wait(Awaited::Removal(
+            "statefulset",
+            facts.observed.names.member(member),
+        )),
         Some(set) => Step::Set(SetStep::DeleteSet {
             member,
             set: set.preconditions.clone(),
         }),
-        None if pvc.volume.deleting => Step::Wait,
+        None if pvc.volume.deleting => Step::Wait(Awaited::Removal("pvc", pvc.name)),
         None if pvc.is_wal => Step::Wal(member, WalStep::Delete(pvc.volume.preconditions.clone())),
         None => Step::Volume(VolumeStep::DeleteVolume {
             member,
@@ -101,13 +109,11 @@ pub(crate) fn refuse_replaced_volume(
 ) -> Option<Verdict> {
     let recorded_uid = observed_member.record.as_ref()?.volume_uid.as_ref()?;
     (recorded_uid != volume_uid).then(|| {
-        Verdict::stalled(
-            Reason::VolumeReplaced,
-            format!(
-                "the PVC {member} was replaced while member {member} started for the first time. The first PVC may \
-                 hold its data. Restore that PVC, or delete the EtcdCluster with its PVCs and create it again"
-            ),
-        )
+        let cause = format!(
+            "the PVC {member} was replaced while member {member} started for the first time. The first PVC may hold \
+             its data"
+        );
+        Stall::new(Reason::VolumeReplaced, cause, Remedy::RestoreVolumes).or(Remedy::StartOver).into()
     })
 }
 

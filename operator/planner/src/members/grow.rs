@@ -2,10 +2,7 @@
 //! for a moment.
 
 use contract::Action;
-use crds::{
-    EtcdClusterStatus,
-    status::{Operation, OperationType},
-};
+use crds::status::{Operation, OperationType};
 use jiff::SignedDuration;
 
 use crate::{
@@ -16,11 +13,7 @@ use crate::{
         operation::{backoff_end, is_backoff_over},
     },
     message::Reason,
-    step::{
-        EtcdStep, RecordStep, Step,
-        operation::{begin_operation, new_operation},
-        verdict::Verdict,
-    },
+    step::{EtcdStep, RecordStep, Step, operation::new_operation, verdict::Verdict, wait::Awaited},
     time::saturating_add,
 };
 
@@ -36,7 +29,7 @@ pub(crate) fn join_members(facts: &Facts<'_>, operation: &Operation) -> Option<V
             continue;
         };
         // While one member waits, the other may have a step to take.
-        if verdict.step != Step::Wait {
+        if !matches!(verdict.step, Step::Wait(_)) {
             return Some(verdict);
         }
         waiting.get_or_insert(verdict);
@@ -65,16 +58,19 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
     };
 
     if !facts.observed.has_quorum() {
-        return working(Step::Wait, "waiting for a quorum of healthy members");
+        return working(
+            Step::Wait(Awaited::Quorum),
+            "waiting for a quorum of healthy members",
+        );
     }
     if let Some(step) = create_objects(facts, number) {
         return working(step, "creating the member's objects");
     }
     let observed_member = facts.observed.members.get(&number)?;
     // A member is added to etcd only when its pod runs: one that never starts would still count in the member list.
-    let Some(pod) = running_pod(observed_member) else {
-        return working(Step::Wait, "waiting for its pod");
-    };
+    if running_pod(observed_member).is_none() {
+        return working(Step::Wait(Awaited::Pod(number)), "waiting for its pod");
+    }
 
     // The partner is the second member that joins in this operation. It is ignored once it is a voter.
     let partner = operation
@@ -87,14 +83,17 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
         let can_add = facts.learners.len() < MAX_LEARNERS && is_cluster_ready_for_join;
         return if awaits_partner {
             working(
-                Step::Wait,
+                Step::Wait(Awaited::Pod(partner?)),
                 "waiting for the pod of the member that joins with it",
             )
         } else if can_add {
             let step = Step::Etcd(EtcdStep::AddLearner(number));
             working(step, "adding it as a learner")
         } else {
-            working(Step::Wait, "waiting until every member is healthy")
+            working(
+                Step::Wait(Awaited::Members),
+                "waiting until every member is healthy",
+            )
         };
     };
 
@@ -107,11 +106,21 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
         if !member_list_entry.learner && has_run_record {
             return None;
         }
-        if !(has_run_record && facts.is_healthy(number) && is_cluster_ready_for_join) {
-            return working(Step::Wait, "waiting until it is healthy");
+        if !(has_run_record && facts.is_healthy(number)) {
+            return working(
+                Step::Wait(Awaited::Data(number)),
+                "waiting until it is healthy",
+            );
         }
-        if let Some(message) = promotion_obstacle(facts, number, partner, is_replacement) {
-            return working(Step::Wait, message);
+        if !is_cluster_ready_for_join {
+            return working(
+                Step::Wait(Awaited::Members),
+                "waiting until every member is healthy",
+            );
+        }
+        if let Some((awaited, message)) = promotion_obstacle(facts, number, partner, is_replacement)
+        {
+            return working(Step::Wait(awaited), message);
         }
         let step = Step::Etcd(EtcdStep::Promote {
             member: number,
@@ -119,6 +128,26 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
         });
         return working(step, "promoting it to a voter");
     }
+    admit_pod(facts, number, partner, reason)
+}
+
+/// Lets the pod of a learner join, once etcd's member list has all that join with it.
+fn admit_pod(
+    facts: &Facts<'_>,
+    number: i64,
+    partner: Option<i64>,
+    reason: Reason,
+) -> Option<Verdict> {
+    let member = facts.observed.names.member(number);
+    let working = |step, message: &str| {
+        Some(Verdict::working(
+            step,
+            reason,
+            format!("{member}: {message}"),
+        ))
+    };
+    let observed_member = facts.observed.members.get(&number)?;
+    let pod = running_pod(observed_member)?;
 
     let volume = observed_member.volume.as_ref()?;
     if let Some(refused) =
@@ -131,7 +160,7 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
         .bootstrap_record()
         .is_some_and(|record| record.record_id == desired_record.record_id)
     {
-        return working(Step::Wait, "joining the cluster");
+        return working(Step::Wait(Awaited::Data(number)), "joining the cluster");
     }
 
     // The bootstrap record lists all members. So if the second joining member's pod runs, it is added to etcd first.
@@ -141,7 +170,7 @@ fn join_one(facts: &Facts<'_>, operation: &Operation, number: i64) -> Option<Ver
     });
     if must_add_partner_first {
         return working(
-            Step::Wait,
+            Step::Wait(Awaited::Members),
             "waiting until the member that joins with it is added",
         );
     }
@@ -164,14 +193,25 @@ fn promotion_obstacle(
     number: i64,
     partner: Option<i64>,
     is_replacement: bool,
-) -> Option<&'static str> {
+) -> Option<(Awaited, &'static str)> {
     let is_ready = |number: i64| facts.has_started(number) && facts.is_caught_up(number);
     if !is_ready(number) {
-        Some("waiting until it has caught up with the leader")
-    } else if partner.is_some_and(|partner| !is_ready(partner)) {
-        Some("waiting for the member that joins with it")
+        Some((
+            Awaited::Data(number),
+            "waiting until it has caught up with the leader",
+        ))
+    } else if let Some(partner) = partner.filter(|partner| !is_ready(*partner)) {
+        let awaited = if facts.member_list_entry(partner).is_some() {
+            Awaited::Data(partner)
+        } else {
+            Awaited::Pod(partner)
+        };
+        Some((awaited, "waiting for the member that joins with it"))
     } else if !is_replacement && partner.is_none() && facts.join_batch_size() > 1 {
-        Some("waiting until another member can join, since two are promoted together")
+        Some((
+            Awaited::Attempt(None),
+            "waiting until another member can join, since two are promoted together",
+        ))
     } else {
         None
     }
@@ -185,47 +225,41 @@ fn is_partner_awaited(facts: &Facts<'_>, operation: &Operation, partner: i64) ->
 }
 
 /// Begins to add a missing member while the replacement of another one has to wait.
-pub(crate) fn add_missing_member(
-    facts: &Facts<'_>,
-    status: &mut EtcdClusterStatus,
-) -> Option<Verdict> {
-    let can_add = facts.can_join()
-        && facts.unknown_members().next().is_none()
-        && is_backoff_over(facts, status);
-    if can_add {
-        scale_out(facts, status)
-    } else {
-        None
-    }
+pub(crate) fn add_missing_member(facts: &Facts<'_>) -> Option<Verdict> {
+    let can_add =
+        facts.can_join() && facts.unknown_members().next().is_none() && is_backoff_over(facts);
+    if can_add { scale_out(facts) } else { None }
 }
 
 /// Begins to add members if there are fewer than `spec.replicas` and the cluster is healthy enough.
-pub(crate) fn scale_out(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
+pub(crate) fn scale_out(facts: &Facts<'_>) -> Option<Verdict> {
     let observed = facts.observed;
     if !observed.has_quorum() || facts.missing_voter_count() == 0 {
         return None;
     }
     if !facts.can_join() || !facts.learners.is_empty() {
         let message = "scale-out waits until every member is healthy";
-        return Some(Verdict::working(Step::Wait, Reason::Growing, message));
+        return Some(Verdict::wait(Awaited::Members, Reason::Growing, message));
     }
-    if let Some(abandoned) = &status.abandoned {
-        let until = backoff_end(abandoned);
-        if observed.now < until {
-            let message = format!(
-                "{} learners in a row were not promoted to voters in time; the next attempt is after {until}",
-                abandoned.count
-            );
-            return Some(Verdict::working(
-                Step::Wait,
-                Reason::LearnerAbandoned,
-                message,
-            ));
-        }
+    if let Some(abandoned) = facts
+        .status
+        .abandoned
+        .as_ref()
+        .filter(|_| !is_backoff_over(facts))
+    {
+        let message = format!(
+            "{} learners in a row were not promoted to voters in time; the next attempt is after {}",
+            abandoned.count,
+            backoff_end(abandoned)
+        );
+        return Some(Verdict::wait(
+            Awaited::Attempt(None),
+            Reason::LearnerAbandoned,
+            message,
+        ));
     }
-    let member = status.next_member;
+    let member = facts.status.next_member;
     let partner = (facts.join_batch_size() > 1).then(|| member.saturating_add(1));
     let operation = new_operation(observed, OperationType::Grow, member, partner);
-    begin_operation(status, &operation);
-    join_members(facts, &operation)
+    Some(join_members(facts, &operation)?.in_operation(operation))
 }

@@ -1,7 +1,5 @@
 //! Moves leadership away from a cordoned node.
 
-use crds::EtcdClusterStatus;
-
 use crate::{
     facts::{Facts, pods::is_cordoned},
     message::Reason,
@@ -12,10 +10,7 @@ use crate::{
 };
 
 /// Transfers leadership from a cordoned node to one that is not, so that clients do not notice the eviction.
-pub(crate) fn move_leadership(
-    facts: &Facts<'_>,
-    status: &mut EtcdClusterStatus,
-) -> Option<Verdict> {
+pub(crate) fn move_leadership(facts: &Facts<'_>) -> Option<Verdict> {
     if !facts.observed.has_quorum() {
         return None;
     }
@@ -26,9 +21,16 @@ pub(crate) fn move_leadership(
         return None;
     }
     // The member of the current operation is about to stop or leave, so it must not become leader.
-    let member_in_operation = status.operation.as_ref().map(|operation| operation.member);
-    let is_eligible =
-        |number: i64| Some(number) != member_in_operation && !is_cordoned(facts, number);
+    let member_in_operation = facts
+        .status
+        .operation
+        .as_ref()
+        .map(|operation| operation.member);
+    let is_eligible = |number: i64| {
+        Some(number) != member_in_operation
+            && !is_cordoned(facts, number)
+            && !facts.lacks_space(number)
+    };
     let candidates = transferees(facts, leader).filter(|(other, _)| is_eligible(*other));
     let step = transfer_to_best(
         facts,

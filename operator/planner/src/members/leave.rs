@@ -8,8 +8,8 @@ use crate::{
     message::Reason,
     observed::{member::ObservedMember, pod::FOREIGN_DATA},
     step::{
-        EtcdStep, RecordStep, SetStep, Step, VolumeStep, leadership::transfer_leadership,
-        members::remove_from_service, verdict::Verdict,
+        EtcdStep, RecordStep, SetStep, Step, VolumeStep, leadership::step_down,
+        members::remove_from_service, verdict::Verdict, wait::Awaited,
     },
 };
 
@@ -32,23 +32,23 @@ pub(crate) fn remove_member(facts: &Facts<'_>, operation: &Operation) -> Option<
     };
 
     if !facts.observed.has_quorum() {
-        return working(Step::Wait, "waiting for a quorum of healthy members");
+        return working(
+            Step::Wait(Awaited::Quorum),
+            "waiting for a quorum of healthy members",
+        );
     }
     let absent = ObservedMember::default();
     let member = facts.observed.members.get(&number).unwrap_or(&absent);
     if let Some(member_list_entry) = facts.member_list_entry(number) {
         if facts.is_voter(number) && !facts.can_remove_voter(number) {
             let message = "waiting until enough other members are healthy to remove it";
-            return working(Step::Wait, message);
+            return working(Step::Wait(Awaited::Members), message);
         }
         if let Some(step) = remove_from_service(number, member) {
             return working(step, "removing it from the client Service");
         }
-        if facts.is_voter(number) && facts.is_leader(number) {
-            return match transfer_leadership(facts, number, member) {
-                Some(step) => working(step, "transferring leadership"),
-                None => working(Step::Wait, "waiting for a member that can become leader"),
-            };
+        if let Some(step) = step_down(facts, number, member) {
+            return working(step, "transferring leadership");
         }
         let step = Step::Etcd(EtcdStep::RemoveMember {
             member: number,
@@ -70,7 +70,7 @@ pub(crate) fn remove_member(facts: &Facts<'_>, operation: &Operation) -> Option<
 
     if let Some(set) = &member.stateful_set {
         let step = if set.deleting {
-            Step::Wait
+            Step::Wait(Awaited::Removal("statefulset", member_name.clone()))
         } else {
             Step::Set(SetStep::DeleteSet {
                 member: number,

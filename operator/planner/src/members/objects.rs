@@ -1,13 +1,16 @@
 //! Maintains each member's own objects outside of operations.
 
 use contract::Action;
-use crds::EtcdClusterStatus;
 
 use crate::{
-    facts::{Facts, members::unneeded_leaving_member, volumes::quota_too_small},
+    facts::{
+        Facts,
+        members::{live_stateful_set, unneeded_leaving_member},
+        volumes::quota_too_small,
+    },
     members::stopped::is_fenced,
     message::Reason,
-    observed::member::ObservedMember,
+    observed::member::{Drift, ObservedMember},
     step::{
         EtcdStep, PodStep, RecordStep, SetStep, Step, VolumeStep, deferred::first_not_deferred,
         members::new_record, verdict::Verdict,
@@ -15,16 +18,50 @@ use crate::{
 };
 
 /// Updates the PVC, bootstrap record, labels, peer URL or StatefulSet of the first member that needs it.
-pub(crate) fn maintain_member_objects(
-    facts: &Facts<'_>,
-    status: &mut EtcdClusterStatus,
-) -> Option<Verdict> {
+pub(crate) fn maintain_member_objects(facts: &Facts<'_>) -> Option<Verdict> {
     let message = "updating a member's objects";
-    next_step(facts, status).map(|step| Verdict::working(step, Reason::Arranging, message))
+    next_step(facts).map(|step| Verdict::working(step, Reason::Arranging, message))
 }
 
-fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Step> {
-    let leaving = unneeded_leaving_member(facts, status);
+/// Reverts hand edits of the members' StatefulSets.
+pub(crate) fn revert_stateful_sets(facts: &Facts<'_>) -> Option<Verdict> {
+    let step = first_not_deferred(facts, drift_steps(facts))?;
+    Some(match step {
+        Step::Set(SetStep::RevertSet { member, .. }) => {
+            let member = facts.observed.names.member(member);
+            let message = format!("reverting an edit of the StatefulSet {member}");
+            Verdict::working(step, Reason::Arranging, message)
+        }
+        _ => Verdict::without_reason(step),
+    })
+}
+
+/// The steps for StatefulSets that are not known to be as the operator has written them.
+pub(crate) fn drift_steps(facts: &Facts<'_>) -> impl Iterator<Item = Step> {
+    facts
+        .observed
+        .members
+        .iter()
+        .filter_map(|(number, member)| {
+            let observed_set = live_stateful_set(member)?;
+            let (member, set) = (*number, observed_set.preconditions.clone());
+            let step = match observed_set.drift {
+                Drift::None => return None,
+                Drift::Unrecorded => SetStep::NoteSet { member, set },
+                // The next pod would not start, or would block all writes.
+                Drift::Edited(_)
+                    if !facts.has_certificates(member) || quota_too_small(facts).is_some() =>
+                {
+                    return None;
+                }
+                Drift::Edited(_) => SetStep::RevertSet { member, set },
+            };
+            Some(Step::Set(step))
+        })
+}
+
+fn next_step(facts: &Facts<'_>) -> Option<Step> {
+    let leaving = unneeded_leaving_member(facts);
     let mut staying = facts
         .observed
         .members

@@ -7,27 +7,30 @@ use std::time::Duration;
 
 use contract::Action;
 use crds::{
-    EtcdClusterStatus, duration,
+    duration,
     status::{Abandoned, Operation, OperationType},
 };
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::{
-    facts::Facts,
+    facts::{
+        Facts,
+        copies::{best_other_copy, seen_copy},
+        volumes::depends_on_deleted_volumes,
+    },
     members::{
         bootstrap::bootstrap,
         causes::record_replacement,
         grow::join_members,
         leave::remove_member,
         repair::{
-            continue_replacement, due_replacement, has_successor_timed_out, is_preempted,
-            is_replacement_needed,
+            continue_replacement, due_replacement, has_successor_timed_out, is_replacement_needed,
         },
         scale_in::scale_in_candidate,
     },
     observed::member::ObservedMember,
-    step::{operation::new_operation, verdict::Verdict},
+    step::{change::StatusChange, operation::new_operation, verdict::Verdict},
     time::{backoff, saturating_add},
 };
 
@@ -37,58 +40,52 @@ const ABANDONED_BACKOFF: Duration = Duration::from_secs(60);
 /// The maximum backoff after an abandoned learner.
 const MAX_ABANDONED_BACKOFF: Duration = Duration::from_secs(3600);
 
-/// Sets `status.operation` to the operation that is in progress, if any.
-pub(crate) fn select_operation(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
-    let observed = facts.observed;
-    let current = status.operation.take();
-    if let Some(hopeless_member) = current
-        .as_ref()
-        .and_then(|current| member_to_abandon(facts, current))
-    {
-        let earlier_count = status
-            .abandoned
-            .as_ref()
-            .map_or(0, |abandoned| abandoned.count);
-        status.abandoned = Some(Abandoned {
-            count: earlier_count.saturating_add(1),
-            last: Time(observed.now),
-        });
-        status.operation = Some(new_operation(
-            observed,
-            OperationType::Abandon,
-            hopeless_member,
-            None,
-        ));
-        return;
-    }
-
-    // A successful join resets the backoff for abandoned learners.
-    let have_all_joined = current.as_ref().is_some_and(|current| {
+/// Gives up a joining member that will not make it. A successful join resets the backoff for that.
+pub(crate) fn abandon_learner(facts: &Facts<'_>) -> Option<Verdict> {
+    let (observed, abandoned) = (facts.observed, facts.status.abandoned.as_ref());
+    let current = facts.status.operation.as_ref()?;
+    let Some(hopeless_member) = member_to_abandon(facts, current) else {
         let mut joining = current.joining_members().peekable();
-        joining.peek().is_some() && joining.all(|number| facts.is_voter(number))
-    });
-    if have_all_joined {
-        status.abandoned = None;
-    }
+        let have_all_joined =
+            joining.peek().is_some() && joining.all(|number| facts.is_voter(number));
+        return have_all_joined.then(|| Verdict::pass().with(StatusChange::Abandoned(None)));
+    };
+    let abandoned = Abandoned {
+        count: abandoned.map_or(1, |abandoned| abandoned.count.saturating_add(1)),
+        last: Time(observed.now),
+    };
+    let operation = new_operation(observed, OperationType::Abandon, hopeless_member, None);
+    Some(
+        Verdict::pass()
+            .with(StatusChange::Abandoned(Some(abandoned)))
+            .in_operation(operation),
+    )
+}
 
-    let current = current
-        .filter(|current| is_needed(facts, status, current))
-        .filter(|current| !is_preempted(facts, status, current));
-    status.operation = current.or_else(|| {
-        let begun = next_operation(facts, status)?;
-        record_replacement(facts, status, &begun);
-        Some(begun)
-    });
-
-    // `learner_since` records since when a learner lags behind, for `spec.repair.learnerTimeout`.
-    if let Some(operation) = &mut status.operation
-        && operation.r#type != OperationType::Bootstrap
-        && observed.has_quorum()
-    {
-        let since = operation.learner_since.take();
-        let is_lagging = lagging_learner(facts, operation).is_some();
-        operation.learner_since = is_lagging.then(|| since.unwrap_or(Time(observed.now)));
+/// Begins the operation that the observed state requires, if none is in progress.
+pub(crate) fn begin_operation(facts: &Facts<'_>) -> Option<Verdict> {
+    if facts.status.operation.is_some() {
+        return None;
     }
+    let operation = next_operation(facts)?;
+    Some(
+        Verdict::pass()
+            .with(record_replacement(facts, &operation))
+            .in_operation(operation),
+    )
+}
+
+/// The operation with the time since which a learner lags behind, for `spec.repair.learnerTimeout`.
+pub(crate) fn with_learner_time(facts: &Facts<'_>, operation: &Operation) -> Operation {
+    let mut operation = operation.clone();
+    if operation.r#type != OperationType::Bootstrap && facts.observed.has_quorum() {
+        let since = operation
+            .learner_since
+            .take()
+            .unwrap_or(Time(facts.observed.now));
+        operation.learner_since = lagging_learner(facts, &operation).map(|_| since);
+    }
+    operation
 }
 
 /// The joining members of an operation, except fenced ones. A user stopped those on purpose, to inspect their volumes.
@@ -108,7 +105,7 @@ fn lagging_learner(facts: &Facts<'_>, operation: &Operation) -> Option<i64> {
 }
 
 /// Whether the spec and the members' state still require an operation.
-fn is_needed(facts: &Facts<'_>, status: &EtcdClusterStatus, operation: &Operation) -> bool {
+pub(crate) fn is_change_needed(facts: &Facts<'_>, operation: &Operation) -> bool {
     let number = operation.member;
     // An earlier rule runs a recovery; see `recovery/steps.rs`.
     if operation.r#type == OperationType::Recover {
@@ -135,7 +132,7 @@ fn is_needed(facts: &Facts<'_>, status: &EtcdClusterStatus, operation: &Operatio
                 .filter(|number| !facts.is_voter(*number))
                 .count();
             let should_add_second_member =
-                joining < facts.join_batch_size() && is_backoff_over(facts, status);
+                joining < facts.join_batch_size() && is_backoff_over(facts);
             joining > 0
                 && joining <= facts.join_batch_size()
                 && !should_add_second_member
@@ -146,8 +143,9 @@ fn is_needed(facts: &Facts<'_>, status: &EtcdClusterStatus, operation: &Operatio
         }
         OperationType::Shrink if facts.is_voter(number) => {
             // If this member cannot be spared and is no longer the best candidate, another one is removed instead.
-            let is_still_candidate =
-                facts.can_remove_voter(number) || scale_in_candidate(facts) == Some(number);
+            let is_spare = facts.can_remove_voter(number)
+                && seen_copy(facts, number) <= best_other_copy(facts, number);
+            let is_still_candidate = is_spare || scale_in_candidate(facts) == Some(number);
             let is_fenced = facts.observed.fenced.contains(&number);
             facts.has_too_many_voters() && is_still_candidate && !is_fenced
         }
@@ -212,11 +210,14 @@ pub(crate) fn backoff_end(abandoned: &Abandoned) -> Timestamp {
 }
 
 /// Whether the backoff after an abandoned learner is over.
-pub(crate) fn is_backoff_over(facts: &Facts<'_>, status: &EtcdClusterStatus) -> bool {
-    status
-        .abandoned
-        .as_ref()
-        .is_none_or(|abandoned| backoff_end(abandoned) <= facts.observed.now)
+pub(crate) fn is_backoff_over(facts: &Facts<'_>) -> bool {
+    // Data that ends with its pods cannot wait.
+    depends_on_deleted_volumes(facts)
+        || facts
+            .status
+            .abandoned
+            .as_ref()
+            .is_none_or(|abandoned| backoff_end(abandoned) <= facts.observed.now)
 }
 
 /// The pending members beyond `spec.replicas`.
@@ -228,10 +229,10 @@ fn surplus_members<'a>(facts: &Facts<'_>, pending: &'a [i64]) -> &'a [i64] {
 
 /// The operation that the observed state requires: the bootstrap or a membership change. This also finds an operation
 /// again after the status was lost.
-fn next_operation(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Operation> {
+fn next_operation(facts: &Facts<'_>) -> Option<Operation> {
     let observed = facts.observed;
     if facts.cluster_id.is_none() {
-        return bootstrap_operation(facts, status);
+        return bootstrap_operation(facts);
     }
     if !observed.has_quorum() {
         // Without a member list, a member whose record does not say `run` yet is taken to be joining.
@@ -256,7 +257,7 @@ fn next_operation(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Opera
             None,
         ));
     }
-    if let Some(operation) = due_replacement(facts, status) {
+    if let Some(operation) = due_replacement(facts) {
         return Some(operation);
     }
 
@@ -275,7 +276,7 @@ fn next_operation(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Opera
     let needs_partner = facts.join_batch_size() > 1;
     let pending_partner = pending.get(1).copied().filter(|_| needs_partner);
     let new_partner =
-        || (needs_partner && is_backoff_over(facts, status)).then_some(status.next_member);
+        || (needs_partner && is_backoff_over(facts)).then_some(facts.status.next_member);
     let partner = pending_partner.or_else(new_partner);
     Some(new_operation(
         observed,
@@ -286,11 +287,11 @@ fn next_operation(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Opera
 }
 
 /// The operation that creates the etcd cluster, unless members or PVCs suggest that it already exists.
-fn bootstrap_operation(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Operation> {
+fn bootstrap_operation(facts: &Facts<'_>) -> Option<Operation> {
     let observed = facts.observed;
     match observed.members.len() {
         0 if observed.retired.is_empty() => {
-            let number = status.next_member;
+            let number = facts.status.next_member;
             Some(new_operation(
                 observed,
                 OperationType::Bootstrap,

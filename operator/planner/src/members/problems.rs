@@ -2,19 +2,17 @@
 
 use std::time::Duration;
 
-use crds::status::OperationType;
-
 use crate::{
     facts::{
         Facts,
         flags::describe_extra_args,
         pods::{
-            SCHEDULING_TIMEOUT, is_blocked_by_anti_affinity, is_cordoned,
-            is_ready_but_unresponsive, pod_creation_failure, scheduling_failure,
+            FAILURE_TIMEOUT, SCHEDULING_TIMEOUT, is_cordoned, is_ready_but_unresponsive,
+            pod_creation_failure, scheduling_failure,
         },
     },
-    members::{causes::describe_cancellation, repair::will_get_predecessors_node},
-    message::{ConditionReason, Reason},
+    members::{causes::cancellation, repair::will_get_predecessors_node},
+    message::{Reason, remedy::Remedy, stall::Stall},
     names::{FENCE, REPLACE},
     observed::member::ObservedMember,
     time::saturating_add,
@@ -26,7 +24,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Reports a drain that would wait for ever: a member on a cordoned node cannot be evicted while another member is not
 /// ready. That other member may itself be waiting for the cordoned node.
-pub(crate) fn blocked_drain(facts: &Facts<'_>) -> Option<ConditionReason> {
+pub(crate) fn blocked_drain(facts: &Facts<'_>) -> Option<Stall> {
     let observed = facts.observed;
     let names = &facts.observed.names;
     let is_ready = |member: &ObservedMember| {
@@ -62,56 +60,57 @@ pub(crate) fn blocked_drain(facts: &Facts<'_>) -> Option<ConditionReason> {
     let unready_member = names.member(unready_number);
     let message = format!(
         "node {} is cordoned, but member {member} cannot be evicted: {unready_member} is not ready, and the remaining members \
-         would have no quorum. Bring {unready_member} back, uncordon the node, or replace {unready_member} on another node: 'kubectl \
-         -n {} annotate etcd {} --overwrite {REPLACE}={unready_member}'",
+         would have no quorum",
         cordoned_member.pod.as_ref()?.node.as_ref()?,
-        names.namespace,
-        names.cluster,
     );
-    Some(ConditionReason::new(Reason::DrainBlocked, message))
+    let stall = Stall::new(
+        Reason::DrainBlocked,
+        message,
+        Remedy::BringBack(vec![unready_number]),
+    );
+    let stall = stall.or(Remedy::elsewhere("uncordon the node"));
+    Some(stall.in_case(
+        "To replace it on another node",
+        Remedy::Annotate(REPLACE, unready_member),
+    ))
 }
 
 /// Reports an unschedulable pod, for which a user has to provide a node or correct the spec.
-pub(crate) fn unschedulable_pod(facts: &Facts<'_>) -> Option<ConditionReason> {
+pub(crate) fn unschedulable_pod(facts: &Facts<'_>) -> Option<Stall> {
     let mut waiting = facts.observed.members.keys().filter_map(|number| {
         let problem = scheduling_failure(facts, *number)?;
         (!will_get_predecessors_node(facts, *number)).then_some((*number, problem))
     });
     let (number, problem) = waiting.next()?;
     let member = facts.observed.names.member(number);
-    let is_anti_affinity_required = facts.observed.spec.pod.has_required_anti_affinity();
-    let operation = facts.observed.status.operation.as_ref();
-    let is_successor = operation.is_some_and(|operation| {
-        operation.r#type == OperationType::Replace && operation.partner == Some(number)
-    });
-    if is_anti_affinity_required && is_successor && is_blocked_by_anti_affinity(facts, number) {
-        let message = format!(
-            "the pod of member {member} is {problem}. It needs a node without another member, because of \
-             a required anti-affinity: add a node, or set spec.pod.antiAffinity to Preferred and remove required terms \
-             from spec.pod.affinity. The operator does the rest"
-        );
-        return Some(ConditionReason::new(Reason::PodUnschedulable, message));
+    let cause = format!("the pod of member {member} is {problem}");
+    let mut stall = Stall::new(Reason::PodUnschedulable, cause, Remedy::ProvideNode)
+        .or(Remedy::correct("spec.pod or spec.storage"));
+    if facts.observed.spec.pod.has_required_anti_affinity() {
+        stall = stall
+            .in_case(
+                "If members may share a node",
+                Remedy::set("spec.pod.antiAffinity", "Preferred"),
+            )
+            .note("Required terms in spec.pod.affinity must go then too");
     }
 
     // While a new member is unschedulable, updates wait: if another member were restarted, this pod could take its
     // node.
-    let consequence = if facts.observed.has_quorum() && !facts.is_voter(number) {
-        let remedy = describe_cancellation(facts, number)
-            .unwrap_or_else(|| format!("set spec.replicas back to {}", facts.voters.len()));
-        format!("until then changes of the spec are not rolled out. To roll them out now, {remedy}")
-    } else {
-        "everything else continues".to_owned()
-    };
-    let message = format!(
-        "the pod of member {member} is {problem}. Free resources for it, or correct spec.pod or spec.storage; \
-         {consequence}"
-    );
-    Some(ConditionReason::new(Reason::PodUnschedulable, message))
+    if !facts.observed.has_quorum() || facts.is_voter(number) {
+        return Some(stall.note("Everything else continues"));
+    }
+    let cancel = cancellation(facts, number)
+        .unwrap_or_else(|| Remedy::set("spec.replicas", facts.voters.len()));
+    Some(stall.in_case(
+        "Until then changes of the spec are not rolled out. To roll them out now",
+        cancel,
+    ))
 }
 
 /// Reports a pod that is scheduled but does not run, for example because its image cannot be pulled. It skips members
 /// that the operator repairs itself: those whose server refused to start or whose node is unreachable.
-pub(crate) fn pod_not_running(facts: &Facts<'_>) -> Option<ConditionReason> {
+pub(crate) fn pod_not_running(facts: &Facts<'_>) -> Option<Stall> {
     let members = facts.observed.members.iter();
     let mut waiting = members.filter_map(|(number, member)| {
         let pod = member
@@ -126,45 +125,75 @@ pub(crate) fn pod_not_running(facts: &Facts<'_>) -> Option<ConditionReason> {
         (is_overdue && !is_repaired_by_operator).then_some((*number, problem))
     });
     let (number, problem) = waiting.next()?;
-    let message = format!(
-        "the pod of member {} does not run: {problem}. Correct the spec, or what the message names; everything else \
-         continues",
-        facts.observed.names.member(number)
+    let names = &facts.observed.names;
+    let cause = format!(
+        "the pod of member {} does not run: {problem}",
+        names.member(number)
     );
-    Some(ConditionReason::new(Reason::PodNotRunning, message))
+    let stall = Stall::new(Reason::PodNotRunning, cause, Remedy::correct("the spec"));
+    Some(
+        stall
+            .or(Remedy::Inspect("pod", names.pod(number)))
+            .note("Everything else continues"),
+    )
 }
 
 /// Reports a member that is ready but does not respond to the operator.
-pub(crate) fn unresponsive_member(facts: &Facts<'_>) -> Option<ConditionReason> {
+pub(crate) fn unresponsive_member(facts: &Facts<'_>) -> Option<Stall> {
     let mut members = facts.observed.members.iter();
     let (number, _) =
         members.find(|(number, member)| is_ready_but_unresponsive(facts, **number, member))?;
-    let flags_hint = if facts.observed.spec.etcd.extra_args.is_empty() {
-        String::new()
-    } else {
-        format!(", or {}", describe_extra_args(facts))
-    };
-    let message = format!(
-        "the pod of member {} is ready, but does not answer the operator. Check what blocks the connection, such as a \
-         NetworkPolicy that selects the pod{flags_hint}",
+    let has_flags = !facts.observed.spec.etcd.extra_args.is_empty();
+    let cause = format!(
+        "the pod of member {} is ready, but does not answer the operator",
         facts.observed.names.member(*number)
     );
-    Some(ConditionReason::new(Reason::MemberOutOfReach, message))
+    let unblock = Remedy::elsewhere(
+        "remove what blocks the connection, such as a NetworkPolicy that selects the pod",
+    );
+    Some(
+        Stall::new(Reason::MemberOutOfReach, cause, unblock)
+            .or(has_flags.then(|| Remedy::Correct(describe_extra_args(facts)))),
+    )
+}
+
+/// Reports a member that keeps refusing writes, although it has a leader and no alarm is active.
+pub(crate) fn refused_writes(facts: &Facts<'_>) -> Option<Stall> {
+    let observed = facts.observed;
+    let (number, error) = observed.members.iter().find_map(|(number, member)| {
+        let down_since = facts.last_status(*number)?.down_since.as_ref()?.0;
+        let has_lasted = saturating_add(down_since, FAILURE_TIMEOUT) < observed.now;
+        (has_lasted && facts.is_healthy(*number)).then_some((*number, member.write_refusal()?))
+    })?;
+    let cause = format!(
+        "member {} refuses writes: {error}",
+        observed.names.member(number)
+    );
+    let stall = Stall::new(
+        Reason::WritesRefused,
+        cause,
+        Remedy::elsewhere("mend what the error names"),
+    );
+    Some(stall.or(Remedy::correct("the spec")))
 }
 
 /// Reports a member for which Kubernetes creates no pod.
-pub(crate) fn missing_pod(facts: &Facts<'_>) -> Option<ConditionReason> {
+pub(crate) fn missing_pod(facts: &Facts<'_>) -> Option<Stall> {
     let mut members = facts.observed.members.iter();
-    let (number, failure) = members.find_map(|(number, member)| {
-        Some((*number, pod_creation_failure(facts, *number, member)?))
-    })?;
-    let message = format!("member {}: {failure}", facts.observed.names.member(number));
-    Some(ConditionReason::new(Reason::PodNotMade, message))
+    let (number, failure) = members
+        .find_map(|(number, member)| Some((*number, pod_creation_failure(facts, member)?)))?;
+    let member = facts.observed.names.member(number);
+    let stall = Stall::new(
+        Reason::PodNotMade,
+        format!("member {member}: {failure}"),
+        Remedy::Inspect("statefulset", member),
+    );
+    Some(stall.or(Remedy::correct("spec.pod")))
 }
 
 /// Reports a name in the fence or replace annotation that is not a member, and so has no effect. The replace annotation
 /// may keep the names of former members.
-pub(crate) fn unknown_name_in_annotation(facts: &Facts<'_>) -> Option<ConditionReason> {
+pub(crate) fn unknown_name_in_annotation(facts: &Facts<'_>) -> Option<Stall> {
     let observed = facts.observed;
     if !observed.has_quorum() {
         return None;
@@ -184,8 +213,15 @@ pub(crate) fn unknown_name_in_annotation(facts: &Facts<'_>) -> Option<ConditionR
         Some((key, unknown))
     })?;
     let message = format!(
-        "the annotation {key} names {name:?}, which is not a member. Members are {}. Correct or remove the annotation",
+        "the annotation {key} names {name:?}, which is not a member. Members are {}",
         facts.names_of(observed.members.keys().copied())
     );
-    Some(ConditionReason::new(Reason::NoSuchMember, message))
+    Some(
+        Stall::new(
+            Reason::NoSuchMember,
+            message,
+            Remedy::CorrectAnnotation(key),
+        )
+        .or(Remedy::RemoveAnnotation(key)),
+    )
 }

@@ -20,7 +20,7 @@
 //!   quorum of the enlarged cluster: 4 members to grow from 5, but all 3 to grow from 3. So in a cluster of 3 an
 //!   unreachable member is removed before its successor is added.
 //! - A serving member is not removed while members are missing: of 3 with one lost, the lost one is replaced first.
-//! - With required anti-affinity and as many nodes as members, the successor's pod is never scheduled. After a while
+//! - With as many nodes as members, and no room for two on one, the successor's pod is never scheduled. After a while
 //!   the old member is stopped to free its node. It keeps its volume and its vote until the successor's pod runs, and
 //!   starts again if the successor is abandoned. If the others have no quorum without it, a user must add a node.
 //!
@@ -30,16 +30,13 @@
 
 use std::time::Duration;
 
-use crds::{
-    EtcdClusterStatus,
-    status::{Operation, OperationType},
-};
+use crds::status::{Operation, OperationType};
 
 use crate::{
     facts::{
         Facts,
         members::running_pod,
-        pods::{is_blocked_by_anti_affinity, is_cordoned},
+        pods::{is_cordoned, would_fit_in_place},
         updates::update_hold_reason,
         volumes::sizes_too_small,
     },
@@ -50,13 +47,14 @@ use crate::{
         leave::remove_member,
         operation::is_backoff_over,
     },
-    message::{ConditionReason, Reason},
+    message::{ConditionReason, Reason, remedy::Remedy, stall::Stall},
     step::{
         Step,
-        leadership::transfer_leadership,
+        leadership::step_down,
         members::{remove_from_service, stop_member},
-        operation::{begin_operation, new_operation},
+        operation::new_operation,
         verdict::Verdict,
+        wait::Awaited,
     },
     time::saturating_add,
 };
@@ -74,7 +72,13 @@ fn voters_to_replace(facts: &Facts<'_>) -> Vec<(i64, Cause)> {
         .collect();
     voters_with_cause.sort_by_key(|(number, cause)| {
         let must_stay = facts.has_corrupt_alarm() && !facts.can_remove_voter(*number);
-        (must_stay, cause.urgency, facts.is_leader(*number), *number)
+        (
+            must_stay,
+            cause.urgency,
+            !facts.lacks_space(*number),
+            facts.is_leader(*number),
+            *number,
+        )
     });
     voters_with_cause
 }
@@ -94,16 +98,12 @@ fn promoted_successor(facts: &Facts<'_>) -> Option<i64> {
 
 /// The replacement that begins now, or the reason why none does. A member that waits for its grace period or for a user
 /// does not block the replacement of another.
-fn next_replacement(
-    facts: &Facts<'_>,
-    status: &EtcdClusterStatus,
-) -> Option<Result<Operation, Verdict>> {
+fn next_replacement(facts: &Facts<'_>) -> Option<Result<Operation, Verdict>> {
     if !facts.observed.has_quorum() {
         return None;
     }
     let voters_with_cause = voters_to_replace(facts).into_iter();
-    let mut plans =
-        voters_with_cause.map(|(number, cause)| plan_replacement(facts, status, number, cause));
+    let mut plans = voters_with_cause.map(|(number, cause)| plan_replacement(facts, number, cause));
     let can_begin = |plan: &Option<Result<Operation, Verdict>>| matches!(plan, Some(Ok(_)));
     let most_urgent = plans.next()?;
     if can_begin(&most_urgent) {
@@ -117,7 +117,7 @@ fn next_replacement(
 /// the decision to other rules.
 fn plan_replacement(
     facts: &Facts<'_>,
-    status: &EtcdClusterStatus,
+
     number: i64,
     cause: Cause,
 ) -> Option<Result<Operation, Verdict>> {
@@ -132,9 +132,12 @@ fn plan_replacement(
     }
 
     let ConditionReason { reason, message } = cause.reason.clone();
-    let wait = |explanation: String| {
-        let message = format!("{message}; {explanation}");
-        Some(Err(Verdict::working(Step::Wait, reason, message)))
+    let wait = |awaited, explanation: &str| {
+        Some(Err(Verdict::wait(
+            awaited,
+            reason,
+            format!("{message}; {explanation}"),
+        )))
     };
 
     // A replacement because of changed storage settings counts as an update, so `spec.update` can hold it back.
@@ -151,14 +154,12 @@ fn plan_replacement(
 
     let is_only_member = facts.voters.len() == 1;
     if is_only_member && matches!(cause.urgency, Urgency::Lost | Urgency::Corrupt) {
-        let remedy = "It is the only member, so it cannot be replaced: restore the volume, or restore the cluster from a \
-                    snapshot (documentation: 'Recover from a lost quorum')";
-        return Some(Err(Verdict::stalled(
-            reason,
-            format!("{message}. {remedy}"),
-        )));
+        let cause = format!("{message}. It is the only member, so it cannot be replaced");
+        return Some(Err(Stall::new(reason, cause, Remedy::RestoreVolumes)
+            .or(Remedy::Restore)
+            .into()));
     }
-    if let Some(verdict) = hold_back(facts, status, number, &cause) {
+    if let Some(verdict) = hold_back(facts, number, &cause) {
         return Some(Err(verdict));
     }
 
@@ -166,10 +167,16 @@ fn plan_replacement(
     let needs_successor = cause.urgency.needs_successor_first() && !facts.has_corrupt_alarm();
     let can_add_successor_first = needs_successor && facts.all_voters_healthy();
     if !can_add_successor_first && (is_volume_update || !facts.can_remove_voter(number)) {
-        return wait("it is replaced when enough other members are healthy".to_owned());
+        return wait(
+            Awaited::Members,
+            "it is replaced when enough other members are healthy",
+        );
     }
-    if needs_successor && promoted_number.is_none() && !is_backoff_over(facts, status) {
-        return wait("the last replacement did not join in time".to_owned());
+    if needs_successor && promoted_number.is_none() && !is_backoff_over(facts) {
+        return wait(
+            Awaited::Attempt(None),
+            "the last replacement did not join in time",
+        );
     }
 
     // Reuse the successor of another member, or a member that is already joining.
@@ -180,15 +187,15 @@ fn plan_replacement(
         return None;
     }
     let successor = needs_successor
-        .then(|| joining.unwrap_or(status.next_member))
+        .then(|| joining.unwrap_or(facts.status.next_member))
         .filter(|successor| *successor != number);
     let operation = new_operation(observed, OperationType::Replace, number, successor);
     Some(Ok(operation))
 }
 
 /// The replacement that may begin now.
-pub(crate) fn due_replacement(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Operation> {
-    next_replacement(facts, status)?.ok()
+pub(crate) fn due_replacement(facts: &Facts<'_>) -> Option<Operation> {
+    next_replacement(facts)?.ok()
 }
 
 /// Whether the replacement of a voter is still needed.
@@ -216,32 +223,33 @@ pub(crate) fn is_replacement_needed(facts: &Facts<'_>, operation: &Operation) ->
 }
 
 /// Begins a replacement. If it has to wait, adds a missing member meanwhile, or reports why it waits.
-pub(crate) fn replace_member(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
-    match next_replacement(facts, status)? {
-        Err(verdict) => Some(add_missing_member(facts, status).unwrap_or(verdict)),
+pub(crate) fn replace_member(facts: &Facts<'_>) -> Option<Verdict> {
+    match next_replacement(facts)? {
+        Err(verdict) => Some(add_missing_member(facts).unwrap_or(verdict)),
         Ok(operation) => {
-            record_replacement(facts, status, &operation);
-            begin_operation(status, &operation);
-            continue_replacement(facts, &operation)
+            let verdict = continue_replacement(facts, &operation)?;
+            Some(
+                verdict
+                    .with(record_replacement(facts, &operation))
+                    .in_operation(operation),
+            )
         }
     }
 }
 
 /// Whether this operation must yield to the replacement of another member, which it could delay for a long time.
-pub(crate) fn is_preempted(
-    facts: &Facts<'_>,
-    status: &EtcdClusterStatus,
-    operation: &Operation,
-) -> bool {
+pub(crate) fn is_preempted(facts: &Facts<'_>, operation: &Operation) -> bool {
     let is_voter = facts.is_voter(operation.member);
     match operation.r#type {
-        // A scale-out waits for all members to be healthy, which may need the replacement.
-        OperationType::Grow => due_replacement(facts, status).is_some(),
+        // These wait for all members to be healthy, which may need the replacement.
+        OperationType::Grow | OperationType::Roll | OperationType::Defragment => {
+            due_replacement(facts).is_some()
+        }
         // This replacement may wait forever for its successor's pod. So it yields to one that needs no successor, and,
         // if its own member still serves, to that of an unhealthy member.
         OperationType::Replace if is_voter && operation.partner.is_some() => {
             let is_old_member_serving = facts.is_healthy(operation.member);
-            let other_replacement = due_replacement(facts, status)
+            let other_replacement = due_replacement(facts)
                 .filter(|other_replacement| other_replacement.member != operation.member);
             other_replacement.is_some_and(|other_replacement| {
                 other_replacement.partner.is_none()
@@ -282,7 +290,12 @@ pub(crate) fn continue_replacement(facts: &Facts<'_>, operation: &Operation) -> 
     // Prefer to let the successor join while the old member stays, because that costs no fault tolerance.
     if facts.can_add_member() && facts.others_healthy(number) {
         let join_verdict = join_members(facts, operation);
-        return join_verdict.or_else(|| working(Step::Wait, "waiting for its objects"));
+        return join_verdict.or_else(|| {
+            working(
+                Step::Wait(Awaited::Pod(successor)),
+                "waiting for its objects",
+            )
+        });
     }
     // etcd would refuse another member, so the old one is removed first, as soon as the successor's pod runs.
     if let Some(step) = create_objects(facts, successor) {
@@ -291,7 +304,7 @@ pub(crate) fn continue_replacement(facts: &Facts<'_>, operation: &Operation) -> 
     match facts.observed.members.get(&successor).and_then(running_pod) {
         Some(_) => remove_member(facts, operation),
         None => working(
-            Step::Wait,
+            Step::Wait(Awaited::Pod(successor)),
             "waiting for its pod before the old member is removed",
         ),
     }
@@ -299,23 +312,22 @@ pub(crate) fn continue_replacement(facts: &Facts<'_>, operation: &Operation) -> 
 
 /// Whether a member can be stopped to free its node for its successor: the others keep a quorum, and the node is not
 /// cordoned, so the member could return to it.
-fn can_free_node(facts: &Facts<'_>, number: i64) -> bool {
-    facts.all_voters_healthy() && facts.keeps_quorum_without(number) && !is_cordoned(facts, number)
+fn can_free_node(facts: &Facts<'_>, number: i64, successor: i64) -> bool {
+    would_fit_in_place(facts, number, successor)
+        && facts.all_voters_healthy()
+        && facts.keeps_quorum_without(number)
+        && !is_cordoned(facts, number)
 }
 
-/// Stops a member to free its node, if its successor is unschedulable because of anti-affinity.
+/// Stops a member to free its node, if its successor finds no other.
 fn stop_to_free_node(facts: &Facts<'_>, number: i64, successor: i64) -> Option<Verdict> {
-    if !is_blocked_by_anti_affinity(facts, successor) || !can_free_node(facts, number) {
+    if !can_free_node(facts, number, successor) {
         return None;
     }
     let member = facts.observed.members.get(&number)?;
-    let step = match remove_from_service(number, member) {
-        Some(step) => step,
-        None if facts.is_leader(number) => {
-            transfer_leadership(facts, number, member).unwrap_or(Step::Wait)
-        }
-        None => stop_member(number, member)?,
-    };
+    let step = remove_from_service(number, member)
+        .or_else(|| step_down(facts, number, member))
+        .or_else(|| stop_member(number, member))?;
     let names = &facts.observed.names;
     let message = format!(
         "{}: stopping it, since its node is the only one for {}",
@@ -335,13 +347,14 @@ fn member_freeing_node(facts: &Facts<'_>, successor: i64) -> Option<i64> {
     let set = facts.observed.members.get(&number)?.stateful_set.as_ref();
     let is_stopped_for_successor =
         set.is_some_and(|set| set.stopped) && !facts.observed.should_stop(number);
-    (is_replaced_by_successor && (is_stopped_for_successor || can_free_node(facts, number)))
-        .then_some(number)
+    (is_replaced_by_successor
+        && (is_stopped_for_successor || can_free_node(facts, number, successor)))
+    .then_some(number)
 }
 
-/// Whether a successor that anti-affinity blocks gets the node of the member that it replaces. No user has to act then.
+/// Whether a successor that finds no node gets the node of the member that it replaces. No user has to act then.
 pub(crate) fn will_get_predecessors_node(facts: &Facts<'_>, successor: i64) -> bool {
-    is_blocked_by_anti_affinity(facts, successor) && member_freeing_node(facts, successor).is_some()
+    member_freeing_node(facts, successor).is_some()
 }
 
 /// Whether a successor does not run although a member was stopped for it. The successor is then abandoned, and the

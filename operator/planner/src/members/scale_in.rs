@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use crds::{EtcdClusterStatus, status::OperationType};
+use crds::status::OperationType;
 
 use crate::{
     facts::{
@@ -10,12 +10,8 @@ use crate::{
         pods::{is_cordoned, node_of},
     },
     members::leave::remove_member,
-    message::Reason,
-    step::{
-        Step,
-        operation::{begin_operation, new_operation},
-        verdict::Verdict,
-    },
+    message::{Reason, remedy::Remedy, stall::Stall},
+    step::{operation::new_operation, verdict::Verdict, wait::Awaited},
 };
 
 /// Reports members in etcd's member list that the operator did not add. They count towards the quorum, so scaling waits
@@ -27,16 +23,15 @@ pub(crate) fn report_unknown_members(facts: &Facts<'_>) -> Option<Verdict> {
         .collect();
     (!entries.is_empty()).then(|| {
         let message = format!(
-            "etcd's member list has members that the operator did not add: {}. No member is added or removed until you \
-             remove them ('etcdctl member remove <id>')",
+            "etcd's member list has members that the operator did not add: {}. No member is added or removed meanwhile",
             entries.join("; ")
         );
-        Verdict::stalled(Reason::UnknownMember, message)
+        Stall::new(Reason::UnknownMember, message, Remedy::elsewhere("remove them ('etcdctl member remove <id>')")).into()
     })
 }
 
 /// Begins to remove a member if there are more than `spec.replicas`.
-pub(crate) fn scale_in(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
+pub(crate) fn scale_in(facts: &Facts<'_>) -> Option<Verdict> {
     let observed = facts.observed;
     if !observed.has_quorum() || !facts.has_too_many_voters() {
         return None;
@@ -47,19 +42,19 @@ pub(crate) fn scale_in(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Opt
         let message = format!(
             "scale-in waits until {name} is no longer fenced, since its volume may be deleted with it"
         );
-        return Some(Verdict::working(Step::Wait, Reason::Shrinking, message));
+        return Some(Verdict::wait(Awaited::Unfenced, Reason::Shrinking, message));
     }
     if !facts.can_remove_voter(candidate) {
         let message = "scale-in waits until enough other members are healthy";
-        return Some(Verdict::working(Step::Wait, Reason::Shrinking, message));
+        return Some(Verdict::wait(Awaited::Members, Reason::Shrinking, message));
     }
     let operation = new_operation(observed, OperationType::Shrink, candidate, None);
-    begin_operation(status, &operation);
-    remove_member(facts, &operation)
+    Some(remove_member(facts, &operation)?.in_operation(operation))
 }
 
-/// The voter to remove first. In order of precedence it is: corrupt, unhealthy, not the leader, named in the replace
-/// annotation, on a cordoned node, on the node and then in the zone with the most voters, the newest.
+/// The voter to remove first. In order of precedence it is: corrupt, unhealthy, on a deleted or a full volume, not the
+/// leader, named in the replace annotation, on a cordoned node, on the node and then in the zone with the most voters,
+/// the newest.
 pub(crate) fn scale_in_candidate(facts: &Facts<'_>) -> Option<i64> {
     let observed = facts.observed;
     let voters: Vec<i64> = facts.voter_numbers().collect();
@@ -85,6 +80,8 @@ pub(crate) fn scale_in_candidate(facts: &Facts<'_>) -> Option<i64> {
         (
             is_first_if(facts.is_corrupt(*number)),
             is_first_if(!facts.is_healthy(*number)),
+            is_first_if(facts.has_lost_data(*number)),
+            is_first_if(facts.lacks_space(*number)),
             is_first_if(!facts.is_leader(*number)),
             is_first_if(observed.members_to_replace.contains(number)),
             is_first_if(is_cordoned(facts, *number)),

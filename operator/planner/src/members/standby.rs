@@ -1,12 +1,15 @@
 //! The members of a standby. Each follows alone, so they come and go without a membership change. When one is
 //! replaced is decided as for a primary, in `causes.rs`.
 
+use std::cmp::Reverse;
+
 use contract::Action;
-use crds::{EtcdClusterStatus, status::OperationType};
+use crds::status::OperationType;
 
 use crate::{
     facts::{
         Facts,
+        copies::{DataCopy, best_other_copy, has_standby_copy, seen_copy},
         members::may_have_data,
         sites::{is_leaving, standby_members},
     },
@@ -15,7 +18,8 @@ use crate::{
         create::create_objects,
         objects::{label_as_serving, refresh_mounted_record},
     },
-    message::Reason,
+    message::{Reason, remedy::Remedy, stall::Stall},
+    names::REPLACE,
     observed::{member::ObservedMember, pod::FOREIGN_DATA},
     safety::allows,
     step::{
@@ -24,6 +28,7 @@ use crate::{
         members::{record_as_standby, start_member, stop_member},
         operation::new_operation,
         verdict::Verdict,
+        wait::Awaited,
     },
 };
 
@@ -40,8 +45,8 @@ pub(crate) fn stop_or_start_standby(facts: &Facts<'_>) -> Option<Verdict> {
     })
 }
 
-/// Deletes the objects of members that leave, and creates those of missing ones.
-pub(crate) fn arrange_standby(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Verdict> {
+/// Deletes the objects of members that leave, and creates those of missing ones. In hibernation that is all.
+pub(crate) fn arrange_standby(facts: &Facts<'_>) -> Option<Verdict> {
     let observed = facts.observed;
     let leaving = observed
         .members
@@ -56,9 +61,14 @@ pub(crate) fn arrange_standby(facts: &Facts<'_>, status: &EtcdClusterStatus) -> 
         )
         .chain(
             (is_short && !observed.should_hibernate())
-                .then_some(Step::Record(RecordStep::Hold(status.next_member))),
+                .then_some(Step::Record(RecordStep::Hold(facts.status.next_member))),
         );
-    first_not_deferred(facts, steps.filter(|step| *step != Step::Wait)).map(arranging)
+    let step = first_not_deferred(facts, steps.filter(|step| !matches!(step, Step::Wait(_))));
+    step.map(arranging).or_else(|| {
+        observed
+            .should_hibernate()
+            .then(|| Verdict::without_reason(Step::Rest))
+    })
 }
 
 fn arranging(step: Step) -> Verdict {
@@ -67,20 +77,6 @@ fn arranging(step: Step) -> Verdict {
         Reason::Arranging,
         "updating the members of the standby",
     )
-}
-
-fn has_copy(facts: &Facts<'_>, number: i64) -> bool {
-    facts
-        .observed
-        .sites
-        .get(&number)
-        .is_some_and(|site| site.index > 0)
-}
-
-/// Whether another member has a copy that would outlast its pod.
-fn has_other_copy(facts: &Facts<'_>, number: i64) -> bool {
-    standby_members(facts)
-        .any(|(other, _)| other != number && has_copy(facts, other) && !facts.has_lost_data(other))
 }
 
 fn delete_objects(number: i64, member: &ObservedMember) -> Option<Step> {
@@ -100,10 +96,7 @@ fn delete_objects(number: i64, member: &ObservedMember) -> Option<Step> {
 }
 
 /// Removes the next member whose replacement is due, or says why the first one waits.
-pub(crate) fn replace_standby_member(
-    facts: &Facts<'_>,
-    status: &mut EtcdClusterStatus,
-) -> Option<Verdict> {
+pub(crate) fn replace_standby_member(facts: &Facts<'_>) -> Option<Verdict> {
     let observed = facts.observed;
     let mut waiting = None;
     for (number, member) in standby_members(facts).filter(|(_, member)| may_have_data(member)) {
@@ -111,42 +104,36 @@ pub(crate) fn replace_standby_member(
         let begun = observed.status.operation.clone().filter(|operation| {
             operation.r#type == OperationType::Replace && operation.member == number
         });
-        let obstacle = match judge_standby_member(facts, status, number) {
+        let obstacle = match judge_standby_member(facts, number) {
             None => continue,
             Some(Err(verdict)) if begun.is_none() => Some(verdict),
-            Some(_) => keep_last_copy(facts, status, number, member),
+            Some(_) => prepare_replacement(facts, number, member),
         };
         if obstacle.is_some() {
             waiting = waiting.or(obstacle);
             continue;
         }
 
-        let operation = begun.unwrap_or_else(|| {
-            let operation = new_operation(observed, OperationType::Replace, number, None);
-            record_replacement(facts, status, &operation);
-            operation
-        });
-        status.operation = Some(operation);
+        let is_new = begun.is_none();
+        let operation =
+            begun.unwrap_or_else(|| new_operation(observed, OperationType::Replace, number, None));
         let step = retire(number, member, OperationType::Replace)
             .or_else(|| delete_objects(number, member))?;
-        return Some(Verdict::working(
-            step,
-            Reason::Replacing,
-            format!("{}: removing it", observed.names.member(number)),
-        ));
+        let message = format!("{}: removing it", observed.names.member(number));
+        let verdict = Verdict::working(step, Reason::Replacing, message);
+        return Some(
+            verdict
+                .with(record_replacement(facts, &operation).filter(|_| is_new))
+                .in_operation(operation),
+        );
     }
     waiting
 }
 
-/// What must happen before a volume is given up. The primary may be gone.
-fn keep_last_copy(
-    facts: &Facts<'_>,
-    status: &EtcdClusterStatus,
-    number: i64,
-    member: &ObservedMember,
-) -> Option<Verdict> {
+/// What comes before a member is given up: another one gets a copy, because the primary may be gone.
+fn prepare_replacement(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> Option<Verdict> {
     if member.volume.is_none()
-        || (facts.observed.members_to_replace.contains(&number) && !has_copy(facts, number))
+        || (facts.observed.members_to_replace.contains(&number) && !has_standby_copy(facts, number))
     {
         return None;
     }
@@ -156,21 +143,23 @@ fn keep_last_copy(
         .as_ref()
         .and_then(|pod| pod.start_refusal.as_ref());
     if let Some(refusal) = refusal.filter(|refusal| refusal.reason == FOREIGN_DATA) {
-        return Some(Verdict::stalled(
-            Reason::ForeignData,
-            format!("member {name} does not start: {}", refusal.message),
-        ));
+        let cause = format!("member {name} does not start: {}", refusal.message);
+        let stall = Stall::new(Reason::ForeignData, cause, Remedy::RestoreVolumes);
+        return Some(
+            stall
+                .in_case("To give its data up", Remedy::Annotate(REPLACE, name))
+                .into(),
+        );
     }
 
-    let step = if !has_other_copy(facts, number)
-        && standby_members(facts).count() <= facts.desired_voters()
+    let is_last = best_other_copy(facts, number) != Some(DataCopy::Lasting);
+    let step = if is_last && standby_members(facts).count() <= facts.desired_voters() {
+        Step::Record(RecordStep::Hold(facts.status.next_member))
+    } else if is_last
+        || (has_standby_copy(facts, number)
+            && !standby_members(facts).all(|(other, _)| has_standby_copy(facts, other)))
     {
-        Step::Record(RecordStep::Hold(status.next_member))
-    } else if !has_other_copy(facts, number)
-        || (has_copy(facts, number)
-            && !standby_members(facts).all(|(other, _)| has_copy(facts, other)))
-    {
-        Step::Wait
+        Step::Wait(Awaited::OtherSite)
     } else {
         return None;
     };
@@ -182,12 +171,11 @@ fn keep_last_copy(
 }
 
 pub(crate) fn scale_in_standby(facts: &Facts<'_>) -> Option<Verdict> {
-    let (number, member) =
-        standby_members(facts).max_by_key(|(number, _)| (!has_copy(facts, *number), *number))?;
-    let is_spare =
-        standby_members(facts).count() > facts.desired_voters() && has_other_copy(facts, number);
+    let (number, member) = standby_members(facts)
+        .max_by_key(|(number, _)| (Reverse(seen_copy(facts, *number)), *number))?;
+    let is_spare = standby_members(facts).count() > facts.desired_voters();
     retire(number, member, OperationType::Shrink)
-        .filter(|_| is_spare)
+        .filter(|step| is_spare && allows(facts, step))
         .map(arranging)
 }
 

@@ -1,32 +1,31 @@
 //! Stopped members: all members of a hibernated cluster, and those that the fence annotation names. Their StatefulSets
 //! are scaled to zero. They keep their PVCs, bootstrap records and etcd membership, so they resume as the same members.
 
-use crds::EtcdClusterStatus;
-
 use crate::{
     facts::{
         Facts,
-        members::{live_stateful_set, unneeded_leaving_member},
+        members::{
+            data_loss, is_hibernated, live_stateful_set, may_have_data, unneeded_leaving_member,
+        },
         quorum,
     },
-    message::{ConditionReason, Reason},
+    message::{Reason, remedy::Remedy, stall::Stall},
+    names::FENCE,
     observed::member::ObservedMember,
     safety::allows,
     step::{
         Step,
-        leadership::transfer_leadership,
+        change::StatusChange,
+        leadership::step_down,
         members::{remove_from_service, start_member, stop_member},
         verdict::Verdict,
     },
 };
 
 /// The next step for members that are to be stopped or started.
-pub(crate) fn stop_or_start_members(
-    facts: &Facts<'_>,
-    status: &mut EtcdClusterStatus,
-) -> Option<Verdict> {
-    resume_members(facts, status)
-        .or_else(|| hibernate(facts, status))
+pub(crate) fn stop_or_start_members(facts: &Facts<'_>) -> Option<Verdict> {
+    resume_members(facts)
+        .or_else(|| hibernate(facts))
         .or_else(|| stop_fenced_member(facts))
 }
 
@@ -54,8 +53,8 @@ fn start_verdict(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> Opt
 ///
 /// A member that is removed, or is leaving and not needed for the quorum, stays stopped until its operation finishes.
 /// Only as many fenced members stay stopped as the quorum can spare.
-fn resume_members(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Option<Verdict> {
-    let leaving = unneeded_leaving_member(facts, status);
+fn resume_members(facts: &Facts<'_>) -> Option<Verdict> {
+    let leaving = unneeded_leaving_member(facts);
     let needed = fenced_but_needed(facts);
     let may_run = |number| {
         let stays_stopped = facts.observed.should_stop(number) && !needed.contains(&number);
@@ -94,7 +93,7 @@ fn fenced_but_needed(facts: &Facts<'_>) -> Vec<i64> {
 
 /// Stops the next member of a hibernating cluster, without waiting for earlier ones. The current operation may finish
 /// first. If it is overdue it is dropped, and is planned again when the members resume.
-fn hibernate(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
+fn hibernate(facts: &Facts<'_>) -> Option<Verdict> {
     let observed = facts.observed;
     if !observed.should_hibernate() {
         return None;
@@ -104,15 +103,18 @@ fn hibernate(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdic
         .values()
         .filter_map(live_stateful_set)
         .any(|set| set.stopped);
-    let operation = status.operation.as_ref();
+    let operation = facts.status.operation.as_ref();
     let awaits_operation = operation.is_some_and(|operation| observed.now < operation.deadline.0);
     if awaits_operation && !has_hibernation_begun {
         return None;
     }
-    status.operation = None;
+
     let mut members = observed.members.iter();
     let stop = members.find_map(|(number, member)| stop_verdict(facts, *number, member));
-    Some(stop.unwrap_or(Verdict::without_reason(Step::Rest)))
+    Some(
+        stop.unwrap_or(Verdict::without_reason(Step::Rest))
+            .with(StatusChange::Operation(None)),
+    )
 }
 
 /// Whether this member can be stopped while the others go on serving.
@@ -162,20 +164,15 @@ fn stop_fenced_member(facts: &Facts<'_>) -> Option<Verdict> {
         let message = format!("{name}: removing it from the client Service before it is stopped");
         return Some(Verdict::working(step, Reason::Stopping, message));
     }
-    if facts.is_leader(number) {
+    if let Some(step) = step_down(facts, number, member) {
         let message = format!("{name}: transferring leadership before it is stopped");
-        let transfer = transfer_leadership(facts, number, member);
-        return Some(Verdict::working(
-            transfer.unwrap_or(Step::Wait),
-            Reason::Stopping,
-            message,
-        ));
+        return Some(Verdict::working(step, Reason::Stopping, message));
     }
     Some(stop)
 }
 
 /// Reports a fenced member that keeps running because the quorum needs it. An operation may yet change that.
-pub(crate) fn refused_fence(facts: &Facts<'_>) -> Option<ConditionReason> {
+pub(crate) fn refused_fence(facts: &Facts<'_>) -> Option<Stall> {
     if !facts.observed.has_quorum() || facts.observed.status.operation.is_some() {
         return None;
     }
@@ -184,8 +181,28 @@ pub(crate) fn refused_fence(facts: &Facts<'_>) -> Option<ConditionReason> {
     let name = facts.observed.names.member(number);
     let message = format!(
         "the annotation cairn.dev/fence would stop member {name}, but the others have no quorum without it, so it \
-         keeps running. Remove the annotation, or wait until enough others are healthy. spec.hibernated stops all \
-         members"
+         keeps running until enough others are healthy"
     );
-    Some(ConditionReason::new(Reason::FenceRefused, message))
+    let stall = Stall::new(
+        Reason::FenceRefused,
+        message,
+        Remedy::RemoveAnnotation(FENCE),
+    );
+    Some(stall.in_case("To stop all members", Remedy::set("spec.hibernated", true)))
+}
+
+/// Reports volumes that were lost in hibernation. No pod uses them, so they look unused and nothing else notices.
+pub(crate) fn loss_in_hibernation(facts: &Facts<'_>) -> Option<Stall> {
+    let members = facts
+        .observed
+        .members
+        .iter()
+        .filter(|_| is_hibernated(facts));
+    let mut with_data = members.filter(|(_, member)| may_have_data(member));
+    let loss = with_data.find_map(|(number, _)| data_loss(facts, *number))?;
+    let stall = Stall::new(loss.reason, loss.message, Remedy::RestoreVolumes);
+    Some(stall.in_case(
+        "To repair the cluster with what is left",
+        Remedy::set("spec.hibernated", false),
+    ))
 }

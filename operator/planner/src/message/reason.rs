@@ -51,7 +51,7 @@ reasons! {
     ServiceNotMoved, Settled, SharedNode, SharedZone, Shrinking, SingleMember, SnapshotDoesNotFit, SourceRestarted, SourceUnusable, Spread, Stalled, Standby,
     Stopping, StorageTooSmall, SuccessorRequired, Superseded, TLSDisabled, TLSRequired, UnknownMember, UpdateHalted,
     UpdatePaused, Updating, VacatingNode, VersionRefused, VolumeLost, VolumeReplaced, VolumesMissing,
-    VolumesTerminating,
+    VolumesTerminating, WritesRefused,
 }
 
 /// Compares the reason in a stored condition.

@@ -1,16 +1,14 @@
 //! The observed state of a cluster's backups and restores.
 
-use contract::backup::TaskFailure;
 use std::{collections::BTreeMap, time::Duration};
 
-use contract::backup::{Report, Restored};
+use contract::backup::{Report, Restored, TaskFailure};
 use crds::{EtcdBackup, EtcdRestore, requests::RestorePhase};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::metadata::ObjectVersion;
-
 use super::{Policy, member::Volume, pod::ObservedPod};
+use crate::metadata::ObjectVersion;
 
 /// How long the pod of a task may take to start.
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(600);
@@ -22,9 +20,15 @@ pub struct Backups {
     pub archiver: Option<(ObjectVersion, bool)>,
     /// The archiver's pod with the current template.
     pub archiver_pod: Option<ObservedPod>,
+    /// The repository of the image in the archiver's Deployment.
+    pub archiver_repository: Option<String>,
+    /// Whether a pod of the archiver cannot pull its image.
+    pub lacks_image: bool,
+    /// Whether a pod of the archiver runs with another template than the current one.
+    pub runs_outdated_archiver: bool,
     /// The report that the archiver's pod serves about its backups.
     pub report: Option<Report>,
-    /// A hash of the Secrets that `spec.backup` names.
+    /// A hash of the Secrets that `spec.backup` names, and of the CAs that the archiver must have loaded.
     pub secrets: String,
     /// A message about one of these Secrets that is missing or lacks an entry.
     pub missing_secret: Option<String>,
@@ -32,6 +36,10 @@ pub struct Backups {
     pub policy: Option<Policy>,
     /// The PVC of the archive, if the operator has created it.
     pub volume: Option<Volume>,
+    /// Whether the spec names a PVC for the archive that does not exist, or is being deleted.
+    pub is_archive_missing: bool,
+    /// The archive that pods mount, if its PVC is deleted. The spec may name another one by now.
+    pub held_archive: Option<HeldArchive>,
     /// The PVCs with the plans of undos, by name. They are read only while an undo is open.
     pub plan_volumes: BTreeMap<String, PlanVolume>,
     /// The pods of tasks, by name.
@@ -60,12 +68,36 @@ impl Backups {
             .is_some_and(|staged| staged.member == number)
     }
 
+    /// The phase of the restore that has not ended.
+    pub(crate) fn restore_phase(&self) -> Option<RestorePhase> {
+        Some(self.staged.as_ref()?.progress.phase)
+    }
+
+    /// Whether a restore is between stopping the old members and its end.
+    pub(crate) fn is_switching(&self) -> bool {
+        matches!(
+            self.restore_phase(),
+            Some(RestorePhase::Stopping | RestorePhase::Starting | RestorePhase::CuttingOver)
+        )
+    }
+
     /// The ID of the restored cluster, during the cut-over.
     pub fn restored_cluster_id(&self) -> Option<&String> {
         let progress = &self.staged.as_ref()?.progress;
         let restored = progress.restored.as_ref()?;
         (progress.phase == RestorePhase::CuttingOver).then_some(&restored.cluster_id)
     }
+}
+
+/// The PVC of an archive that is deleted, and exists only as long as the pods that mount it.
+#[derive(Clone, Debug, Default)]
+pub struct HeldArchive {
+    /// The name of the PVC.
+    pub name: String,
+    /// The names of those pods.
+    pub pods: Vec<String>,
+    /// Whether the archiver's pod is among them.
+    pub is_held_by_archiver: bool,
 }
 
 /// The PVC with the plan of an undo.

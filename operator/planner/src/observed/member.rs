@@ -6,23 +6,23 @@ use jiff::Timestamp;
 use k8s_openapi::{
     api::{
         apps::v1::StatefulSet,
-        core::v1::{ConfigMap, PersistentVolumeClaim},
+        core::v1::{ConfigMap, Container, PersistentVolumeClaim, Pod},
     },
     apimachinery::pkg::api::resource::Quantity,
 };
 use kube::ResourceExt;
 
-use crate::etcd::CallError;
 use crate::{
-    desired::{QUOTA_FLAG, TemplateId},
-    etcd::StatusReport,
+    desired::{QUOTA_FLAG, template::TemplateId},
+    etcd::{CallError, StatusReport},
     message::normalize_message,
     metadata::{ObjectVersion, annotation, is_labelled, is_serving},
     names::{
-        CLASS_ANNOTATION, CLUSTER_ID, DEFRAGMENTED, EXPANDED_AT, NAMESPACE_ANNOTATION, Names,
-        RETIRED, RETIRED_BY, SIZE_ANNOTATION, TlsMode, VOLUME_UID, WAL_VOLUME,
+        CLASS_ANNOTATION, CLUSTER_ID, DEFRAGMENTED, EDITED_REVISION, EXPANDED_AT,
+        NAMESPACE_ANNOTATION, Names, RETIRED, RETIRED_BY, SIZE_ANNOTATION, TEMPLATE_SINCE, TlsMode,
+        VOLUME_UID, WAL_VOLUME, WRITTEN_GENERATION,
     },
-    observed::pod::{ObservedPod, SERVER},
+    observed::pod::{ObservedPod, SERVER, parse_pod},
 };
 
 /// Phase of a PVC whose volume is permanently lost.
@@ -30,6 +30,9 @@ const LOST: &str = "Lost";
 
 /// Phase of a PVC that is not bound yet.
 const PENDING: &str = "Pending";
+
+/// Label of a pod: the revision of the StatefulSet's template that it was created from.
+const REVISION_LABEL: &str = "controller-revision-hash";
 
 /// The retirement reason on the PVCs of old members, if a safety backup of their data was taken before the restore.
 pub(crate) const RETIRED_BY_RESTORE: &str = "Restore";
@@ -47,6 +50,8 @@ pub struct ObservedMember {
     pub pod: Option<ObservedPod>,
     /// Its response to a status request; `None` if it was not called.
     pub response: Option<Result<StatusReport, CallError>>,
+    /// Whether it has committed the write of this pass; `None` if it was not asked to.
+    pub write: Option<Result<(), CallError>>,
     /// Since when this process has seen its StatefulSet without a pod of the current template.
     pub pod_missing_since: Option<Timestamp>,
 }
@@ -55,6 +60,28 @@ impl ObservedMember {
     /// The content of its bootstrap record, if that can be parsed.
     pub fn bootstrap_record(&self) -> Option<&Record> {
         self.record.as_ref()?.record.as_ref()
+    }
+
+    /// Records its pod, after its StatefulSet. A pod of a hand-edited template is of no spec, and so is outdated.
+    pub fn record_pod(&mut self, pod: &Pod) {
+        let mut parsed = parse_pod(pod);
+        if let Some(set) = &mut self.stateful_set {
+            let revision = pod.labels().get(REVISION_LABEL);
+            set.edited_revision
+                .take_if(|edited| Some(&*edited) != revision);
+            if set.edited_revision.is_some() {
+                parsed.template.spec_hash.clear();
+            }
+        }
+        self.pod = Some(parsed);
+    }
+
+    /// The error with which it has answered the write of this pass.
+    pub(crate) fn write_refusal(&self) -> Option<&str> {
+        match &self.write {
+            Some(Err(CallError::Refused(error))) => Some(error),
+            _ => None,
+        }
     }
 
     /// Whether a PVC of it is deleted, and exists only as long as its pod.
@@ -96,6 +123,36 @@ pub struct ObservedStatefulSet {
     pub fully_stopped: bool,
     /// Whether it is being deleted.
     pub deleting: bool,
+    /// The repository of the server's image in its pod template.
+    pub repository: Option<String>,
+    /// When its pod template was written; `None` if that template has held-back settings.
+    pub template_updated_at: Option<Timestamp>,
+    /// The generation of its spec.
+    pub generation: i64,
+    /// Whether its spec is what the operator has written.
+    pub drift: Drift,
+    /// The revision of a hand-edited template that the operator has reverted, unless its pod has another one.
+    pub edited_revision: Option<String>,
+}
+
+impl ObservedStatefulSet {
+    /// Whether a user or a tool has changed its spec.
+    pub fn is_edited(&self) -> bool {
+        matches!(self.drift, Drift::Edited(_))
+    }
+}
+
+/// How a StatefulSet relates to the operator's last write. Generations are compared, and not fields, because admission
+/// webhooks rewrite what the operator writes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Drift {
+    /// It has the generation that this write has produced.
+    #[default]
+    None,
+    /// Its annotation is missing or too high: a backup tool has restored it, or the write has changed nothing.
+    Unrecorded,
+    /// A user or a tool has changed its spec since. This has the revision of its template, if that may have changed.
+    Edited(Option<String>),
 }
 
 /// A PVC.
@@ -129,6 +186,8 @@ pub struct Volume {
     pub spec_class: Option<String>,
     /// Whether it is not bound yet.
     pub pending: bool,
+    /// Whether its StorageClass provides a volume only when its pod has a node. It is read only for a Pending PVC.
+    pub awaits_pod: bool,
     /// Whether it is being deleted.
     pub deleting: bool,
     /// Whether its volume is permanently lost.
@@ -204,6 +263,7 @@ pub fn parse_stateful_set(set: &StatefulSet) -> ObservedStatefulSet {
     let status = set.status.as_ref();
     let is_status_current =
         status.and_then(|status| status.observed_generation) >= set.metadata.generation;
+    let revision = status.and_then(|status| status.update_revision.as_ref());
     ObservedStatefulSet {
         preconditions: ObjectVersion::of(&set.metadata),
         template: TemplateId::read(pod_metadata.and_then(|metadata| metadata.annotations.as_ref())),
@@ -215,15 +275,58 @@ pub fn parse_stateful_set(set: &StatefulSet) -> ObservedStatefulSet {
             && is_status_current
             && status.is_some_and(|status| status.replicas == 0),
         deleting: set.metadata.deletion_timestamp.is_some(),
+        repository: parse_repository(set),
+        template_updated_at: pod_metadata
+            .and_then(|metadata| annotation(metadata, TEMPLATE_SINCE)?.parse().ok()),
+        generation: set.metadata.generation.unwrap_or_default(),
+        drift: parse_drift(set, revision.filter(|_| is_status_current)),
+        // If the revert has led to the same revision, the edit was not one of the template.
+        edited_revision: annotation(&set.metadata, EDITED_REVISION)
+            .filter(|edited| Some(edited) != revision),
     }
+}
+
+/// `revision` is that of the current template, if the StatefulSet controller has reported it.
+fn parse_drift(set: &StatefulSet, revision: Option<&String>) -> Drift {
+    let spec = set.spec.as_ref();
+    let is_scaled_out = spec.and_then(|spec| spec.replicas) > Some(1);
+    let strategy = spec.and_then(|spec| spec.update_strategy.as_ref()?.type_.as_deref());
+    let written =
+        annotation(&set.metadata, WRITTEN_GENERATION).and_then(|text| text.parse::<i64>().ok());
+    let generation = set.metadata.generation.unwrap_or_default();
+    match written.map(|written| generation.saturating_sub(written)) {
+        Some(0) => Drift::None,
+        Some(1) if is_scaled_out => Drift::Edited(None),
+        Some(1..) => Drift::Edited(revision.cloned()),
+        // An edit may have removed the annotation too.
+        None if is_scaled_out || strategy != Some("OnDelete") => Drift::Edited(None),
+        Some(_) | None => Drift::Unrecorded,
+    }
+}
+
+/// The server's container in the pod template.
+fn server_container(set: &StatefulSet) -> Option<&Container> {
+    let pod = set.spec.as_ref()?.template.spec.as_ref()?;
+    pod.containers
+        .iter()
+        .find(|container| container.name == SERVER)
+}
+
+/// The server's image in the pod template, without its tag and digest.
+fn parse_repository(set: &StatefulSet) -> Option<String> {
+    let image = server_container(set)?.image.as_ref()?.split('@').next()?;
+    // A colon before a slash begins the port of the registry.
+    let tagged = image.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
+    Some(
+        tagged
+            .map_or(image, |(repository, _)| repository)
+            .to_owned(),
+    )
 }
 
 /// The database quota in the server's flags in the pod template.
 fn parse_quota(set: &StatefulSet) -> Option<u64> {
-    let pod = set.spec.as_ref()?.template.spec.as_ref()?;
-    let mut containers = pod.containers.iter();
-    let server = containers.find(|container| container.name == SERVER)?;
-    let mut flags = server.args.iter().flatten();
+    let mut flags = server_container(set)?.args.iter().flatten();
     let bytes = flags.find_map(|flag| flag.strip_prefix(QUOTA_FLAG)?.strip_prefix('='))?;
     bytes.parse().ok()
 }
@@ -264,6 +367,7 @@ pub fn parse_pvc(pvc: &PersistentVolumeClaim, owner_uid: &str) -> Volume {
         class: spec.and_then(|spec| spec.storage_class_name.clone()),
         spec_class: annotation(&pvc.metadata, CLASS_ANNOTATION),
         pending: phase == Some(PENDING),
+        awaits_pod: false,
         deleting: pvc.metadata.deletion_timestamp.is_some(),
         lost: phase == Some(LOST),
         retired_by: annotation(&pvc.metadata, RETIRED_BY),

@@ -24,7 +24,8 @@ pub struct ObservedMigration {
     pub pods: Vec<Pod>,
     /// Those of the source's Services that exist, by name.
     pub services: BTreeMap<String, Service>,
-    /// The EndpointSlices that keep the names of the source's pods, by Service. An error is a lack of permission.
+    /// The EndpointSlices that keep the names of the source's pods, by Service. An error is a refused read, or a refused
+    /// dry run of the write.
     pub pod_names: BTreeMap<String, Result<Option<EndpointSlice>, String>>,
     /// The NetworkPolicies of the namespace, until writes are paused.
     pub policies: Vec<NetworkPolicy>,

@@ -1,17 +1,19 @@
 //! The state of pods, and why they do not run.
 
-use contract::Termination;
-use contract::backup::{TaskFailure, UNDO_HAD_CONFLICTS};
+use contract::{
+    Termination,
+    backup::{TaskFailure, UNDO_HAD_CONFLICTS},
+};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod};
-use serde_json::Value;
+use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod, PodSpec};
+use serde_json::{Value, json};
 
-use crate::observed::backups::TaskError;
 use crate::{
-    desired::TemplateId,
+    desired::{compare::hash, template::TemplateId},
     message::normalize_message,
     metadata::{ObjectVersion, annotation, is_serving},
     names,
+    observed::backups::TaskError,
 };
 
 /// The name of the server's container. Tools may inject sidecars, which can come before it in lists.
@@ -72,6 +74,10 @@ pub struct ObservedPod {
     pub readiness_changed_at: Option<Timestamp>,
     /// Whether its node is unreachable, and last reported the server's container as ready.
     pub was_ready_before_node_loss: bool,
+    /// A hash of what it needs of a node, other than the absence of other members.
+    pub needs: String,
+    /// Whether it has a required anti-affinity.
+    pub has_required_anti_affinity: bool,
     /// Identifies its template.
     pub template: TemplateId,
     /// When its template was written; `None` if that template has held-back settings.
@@ -141,8 +147,25 @@ pub fn parse_pod(pod: &Pod) -> ObservedPod {
         running,
         ready,
         readiness_changed_at: readiness_changed_at.map(|time| time.0),
-        // For an unreachable node, Kubernetes resets the pod's readiness but keeps the container status.
-        was_ready_before_node_loss: !ready && container.is_some_and(|container| container.ready),
+        // For an unreachable node, Kubernetes resets the pod's readiness but keeps all that it follows from.
+        was_ready_before_node_loss: !ready
+            && container.is_some_and(|container| container.ready)
+            && unready_part(pod).is_none(),
+        needs: pod.spec.as_ref().map(hash_needs).unwrap_or_default(),
+        has_required_anti_affinity: pod.spec.iter().any(|spec| {
+            let terms = spec
+                .affinity
+                .as_ref()
+                .and_then(|affinity| affinity.pod_anti_affinity.as_ref());
+            terms.is_some_and(|terms| {
+                terms
+                    .required_during_scheduling_ignored_during_execution
+                    .iter()
+                    .flatten()
+                    .next()
+                    .is_some()
+            })
+        }),
         template: TemplateId::read(pod.metadata.annotations.as_ref()),
         template_updated_at: annotation(&pod.metadata, names::TEMPLATE_SINCE)
             .and_then(|since| since.parse().ok()),
@@ -163,6 +186,59 @@ pub fn parse_pod(pod: &Pod) -> ObservedPod {
             && termination.as_ref().is_some_and(is_out_of_memory),
         sandbox_not_ready_since: sandbox_failed_at.map(|time| time.0),
     }
+}
+
+/// Whether the kubelet has failed to pull the image of the server's container.
+pub fn lacks_server_image(pod: &Pod) -> bool {
+    let reason = pod.status.as_ref().and_then(|status| {
+        let server = find_server_status(status.container_statuses.as_deref()?)?;
+        server.state.as_ref()?.waiting.as_ref()?.reason.as_deref()
+    });
+    matches!(
+        reason,
+        Some("ErrImagePull" | "ImagePullBackOff" | "ErrImageNeverPull" | "InvalidImageName")
+    )
+}
+
+fn hash_needs(spec: &PodSpec) -> String {
+    let containers = spec
+        .containers
+        .iter()
+        .chain(spec.init_containers.iter().flatten());
+    let resources: Vec<_> = containers.map(|container| &container.resources).collect();
+    let affinity = spec
+        .affinity
+        .as_ref()
+        .map(|affinity| (&affinity.node_affinity, &affinity.pod_affinity));
+    let affinity = affinity.unwrap_or((&None, &None));
+    hash(&json!([
+        resources,
+        spec.node_selector,
+        spec.tolerations,
+        affinity
+    ]))
+}
+
+/// The container or readiness gate that keeps a pod from being ready.
+fn unready_part(pod: &Pod) -> Option<String> {
+    let status = pod.status.as_ref()?;
+    let mut containers = status
+        .container_statuses
+        .iter()
+        .chain(&status.init_container_statuses)
+        .flatten();
+    if let Some(container) =
+        containers.find(|container| !container.ready && !has_completed(container))
+    {
+        return Some(format!("container {}", container.name));
+    }
+    let is_open = |name: &str| {
+        let mut conditions = status.conditions.iter().flatten();
+        conditions.any(|condition| condition.type_ == name && condition.status == "True")
+    };
+    let mut gates = pod.spec.as_ref()?.readiness_gates.iter().flatten();
+    let gate = gates.find(|gate| !is_open(&gate.condition_type))?;
+    Some(format!("the readiness gate {}", gate.condition_type))
 }
 
 /// The result or the error of a task's pod; `None` until it has terminated.
@@ -260,12 +336,16 @@ fn describe_problem(pod: &Pod) -> Option<String> {
     let mut others = init_containers
         .chain(others)
         .filter(|other| !has_completed(other));
-    others.find_map(|other| {
+    let stopped = others.find_map(|other| {
         Some(format!(
             "container {}: {}",
             other.name,
             describe_not_running(other)?
         ))
+    });
+    stopped.or_else(|| {
+        server.filter(|server| server.ready)?;
+        Some(format!("{} is not ready", unready_part(pod)?))
     })
 }
 

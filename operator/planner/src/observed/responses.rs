@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
-use crds::status::{LogEntry, Operation};
+use crds::{
+    replication::SiteRole,
+    status::{LogEntry, Operation},
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use proto::etcdserverpb::AlarmType;
 use succession::Fence;
 
-use crate::etcd::{ALARM_ERROR_MARKER, Alarm, AlarmKind, Entry, StatusReport};
-
 use super::Observed;
+use crate::etcd::{ALARM_ERROR_MARKER, Alarm, AlarmKind, Entry, StatusReport};
 
 /// Timeout of a request to a ready member.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -73,6 +75,18 @@ impl Observed {
             };
             let address = pod.ip.as_deref()?;
             (pod.running && !pod.deleting).then_some((*number, address, timeout))
+        })
+    }
+
+    /// The members that should commit a write, as (member number, pod IP, request timeout). An alarm or a fence shows
+    /// by itself that none would.
+    pub fn writable_members(&self) -> impl Iterator<Item = (i64, &str, Duration)> {
+        let accepts_writes = !self.has_alarm() && self.site_role() == SiteRole::Primary;
+        self.callable_members().filter(move |(number, ..)| {
+            let response = self.members[number].response.iter().flatten().next();
+            accepts_writes
+                && !self.is_standby_member(*number)
+                && response.is_some_and(|response| response.leader != 0 && self.can_query(response))
         })
     }
 

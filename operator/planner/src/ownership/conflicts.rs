@@ -7,10 +7,10 @@ use crate::{
         Facts,
         ownership::{conflicting_objects, existing_backup_policy, has_deployed_members, is_new},
     },
-    message::Reason,
+    message::{Reason, remedy::Remedy, stall::Stall},
     names::{ADOPT, CLUSTER_UID, HAS_DATA},
     observed::Foreign,
-    step::{Step, VolumeStep, verdict::Verdict},
+    step::{Step, VolumeStep, verdict::Verdict, wait::Awaited},
 };
 
 /// The kinds of all objects of a cluster except its PVCs, for `kubectl delete`.
@@ -39,19 +39,20 @@ pub(crate) fn resolve_conflicts(facts: &Facts<'_>) -> Option<Verdict> {
         if is_pvc_of_earlier_cluster(terminating)
             && let Some(set) = conflicting_objects(facts).find(is_holder)
         {
-            let advice = report_conflict(facts, set).stalled?.message;
-            let message = format!(
-                "the PVC {} is being deleted, and its data ends with its pod. {advice}",
-                set.name
+            let mut stall = report_conflict(facts, set);
+            stall.reason = Reason::VolumesTerminating;
+            stall.cause = format!(
+                "the PVC {} is being deleted, and its data ends with its pod. {}",
+                set.name, stall.cause
             );
-            return Some(Verdict::stalled(Reason::VolumesTerminating, message));
+            return Some(stall.into());
         }
         let message = format!(
             "waiting until {} {} of an earlier cluster with this name is deleted",
             terminating.kind, terminating.name
         );
-        return Some(Verdict::working(
-            Step::Wait,
+        return Some(Verdict::wait(
+            Awaited::Removal(terminating.kind, terminating.name.clone()),
             Reason::AwaitingRemoval,
             message,
         ));
@@ -59,7 +60,7 @@ pub(crate) fn resolve_conflicts(facts: &Facts<'_>) -> Option<Verdict> {
     if let Some(object) =
         conflicting_objects(facts).find(|object| !is_pvc_of_earlier_cluster(object))
     {
-        return Some(report_conflict(facts, object));
+        return Some(report_conflict(facts, object).into());
     }
     if let Some(adoption) = adopt_volume(facts) {
         return Some(adoption);
@@ -67,47 +68,66 @@ pub(crate) fn resolve_conflicts(facts: &Facts<'_>) -> Option<Verdict> {
     let volumes: Vec<&Foreign> = conflicting_objects(facts).collect();
     let uid = &volumes.first()?.cluster_uid;
     let pvc_names: Vec<&str> = volumes.iter().map(|volume| volume.name.as_str()).collect();
-    Some(Verdict::stalled(
+    let cause = format!(
+        "the PVCs {} hold the data of an earlier cluster with this name (UID {uid}). They were not changed",
+        pvc_names.join(", "),
+    );
+    let stall = Stall::choice(
         Reason::AdoptionRequired,
-        format!(
-            "the PVCs {} hold the data of an earlier cluster with this name (UID {uid}). They were not changed. To use \
-             their data, annotate this cluster with {ADOPT}={uid}. Otherwise delete them, or give this cluster another \
-             name",
-            pvc_names.join(", "),
-        ),
-    ))
+        cause,
+        "To use their data",
+        Remedy::Annotate(ADOPT, uid.clone()),
+    );
+    Some(
+        stall
+            .in_case("Otherwise", Remedy::elsewhere("delete them"))
+            .or(Remedy::Rename)
+            .into(),
+    )
 }
 
 /// Reports a conflict that only a user can resolve.
-fn report_conflict(facts: &Facts<'_>, object: &Foreign) -> Verdict {
+fn report_conflict(facts: &Facts<'_>, object: &Foreign) -> Stall {
     let kind = object.kind;
     let name = &object.name;
     let uid = &object.cluster_uid;
     let names = &facts.observed.names;
     // Suggest a deletion by label only for another cluster's UID. With this cluster's UID it would delete this cluster.
-    let message = if uid.is_empty() || *uid == names.label_uid {
-        format!(
-            "{kind} {name} has a name that this cluster needs, but does not belong to it. It was not changed. Delete \
-             or rename it, or give this cluster another name"
+    let stall = if uid.is_empty() || *uid == names.label_uid {
+        let cause = format!(
+            "{kind} {name} has a name that this cluster needs, but does not belong to it. It was not changed"
+        );
+        Stall::new(
+            Reason::NameConflict,
+            cause,
+            Remedy::elsewhere("delete that object"),
         )
     } else if facts.observed.members.is_empty()
         && facts.observed.annotations.get(ADOPT) != Some(uid)
     {
-        format!(
-            "{kind} {name} belongs to an earlier cluster with this name, as after the restore of a namespace. To continue \
-             with its data, members and CAs, run 'kubectl -n {} annotate etcd {} --overwrite {ADOPT}={uid}'. Or give \
-             this cluster another name",
-            names.namespace, names.cluster
+        let cause = format!(
+            "{kind} {name} belongs to an earlier cluster with this name, as after the restore of a namespace"
+        );
+        let case = "To continue with its data, members and CAs";
+        Stall::choice(
+            Reason::NameConflict,
+            cause,
+            case,
+            Remedy::Annotate(ADOPT, uid.clone()),
         )
     } else {
-        format!(
-            "{kind} {name} belongs to an earlier cluster with this name (UID {uid}), whose members may still run. \
-             'kubectl -n {} delete {KINDS_TO_DELETE} -l {CLUSTER_UID}={uid}' stops them and deletes their CAs and all else but \
-             their volumes. Or give this cluster another name",
-            names.namespace
+        let cause = format!(
+            "{kind} {name} belongs to an earlier cluster with this name (UID {uid}), whose members may still run"
+        );
+        let case = "To stop them, and delete their CAs and all else but their volumes";
+        Stall::choice(
+            Reason::NameConflict,
+            cause,
+            case,
+            Remedy::Delete(format!("{KINDS_TO_DELETE} -l {CLUSTER_UID}={uid}")),
         )
     };
-    Verdict::stalled(Reason::NameConflict, message)
+    stall.or(Remedy::Rename)
 }
 
 /// Adopts the next PVC, if an annotation requests it. Members are created only when all PVCs are adopted, because each
@@ -155,10 +175,14 @@ pub(crate) fn await_volumes(facts: &Facts<'_>) -> Option<Verdict> {
     {
         return None;
     }
-    let message = format!(
-        "this is the copy of a cluster that had data, and its PVCs are missing. Restore them. To create a new cluster as \
-         the spec says, run 'kubectl -n {} annotate etcd {} {HAS_DATA}-'",
-        names.namespace, names.cluster
+    let cause = "this is the copy of a cluster that had data, and its PVCs are missing";
+    let stall = Stall::new(Reason::VolumesMissing, cause, Remedy::RestoreVolumes);
+    let stall = stall.in_case(
+        "To create a new cluster as the spec says",
+        Remedy::RemoveAnnotation(HAS_DATA),
     );
-    Some(Verdict::stalled(Reason::VolumesMissing, message))
+    Some(match facts.observed.spec.backup {
+        Some(_) => stall.note("It then offers to start from its backup").into(),
+        None => stall.into(),
+    })
 }

@@ -4,7 +4,7 @@
 use crate::{
     facts::Facts,
     message::Reason,
-    step::{Step, members::stop_member, verdict::Verdict},
+    step::{Step, members::stop_member, verdict::Verdict, wait::Awaited},
 };
 
 pub(crate) fn stop_moved_members(facts: &Facts<'_>) -> Option<Verdict> {
@@ -13,10 +13,13 @@ pub(crate) fn stop_moved_members(facts: &Facts<'_>) -> Option<Verdict> {
     let stop = members
         .iter()
         .find_map(|(number, member)| stop_member(*number, member));
-    let step = stop.or(members
-        .values()
-        .any(|member| member.pod.is_some())
-        .then_some(Step::Wait))?;
+    let step = stop.or_else(|| {
+        let (number, _) = members.iter().find(|(_, member)| member.pod.is_some())?;
+        Some(Step::Wait(Awaited::Removal(
+            "pod",
+            facts.observed.names.pod(*number),
+        )))
+    })?;
     Some(Verdict::working(
         step,
         Reason::Stopping,

@@ -2,7 +2,7 @@
 
 use crate::{
     facts::{Facts, members::leaving_member},
-    message::Reason,
+    message::{Reason, remedy::Remedy, stall::Stall},
     names::REPLACE,
     step::{Step, members::remove_from_service, verdict::Verdict},
 };
@@ -58,14 +58,16 @@ pub(crate) fn report_older_data(facts: &Facts<'_>) -> Option<Verdict> {
         .map(|number| observed.names.member(*number))
         .collect();
     let returned = returned.join(" ");
-    let message = format!(
-        "the PVC {successor} has later data than the restored members, which clients may have used. To continue with the later \
-         data, run 'kubectl -n {} delete pvc,statefulset,configmap {returned}'. To give it up, add {successor} to the \
-         cluster's annotation {REPLACE}",
-        observed.names.namespace
+    let cause = format!(
+        "the PVC {successor} has later data than the restored members, which clients may have used"
     );
-    Some(Verdict {
-        step: isolation.unwrap_or(Step::Rest),
-        ..Verdict::stalled(Reason::OlderDataRestored, message)
-    })
+    let delete = Remedy::Delete(format!("pvc,statefulset,configmap {returned}"));
+    let stall = Stall::choice(
+        Reason::OlderDataRestored,
+        cause,
+        "To continue with the later data",
+        delete,
+    )
+    .in_case("To give it up", Remedy::Annotate(REPLACE, successor));
+    Some(Verdict::without_reason(isolation.unwrap_or(Step::Rest)).stalled_by(stall))
 }

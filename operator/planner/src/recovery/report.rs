@@ -5,9 +5,11 @@ use serde_json::json;
 
 use crate::{
     facts::{Facts, members::data_loss, quorum},
-    message::{ConditionReason, Reason},
+    message::{ConditionReason, Reason, remedy::Remedy, stall::Stall},
     names::RECOVER,
-    recovery::request::{is_pod_timeout_over, is_stale},
+    recovery::request::{
+        can_reinstate, has_survivor, is_pod_timeout_over, is_stale, other_members,
+    },
     step::verdict::Verdict,
 };
 
@@ -20,16 +22,23 @@ fn report_moved_members(facts: &Facts<'_>) -> Option<Verdict> {
         .map(|number| names.member(number))
         .collect();
     let (first, others) = members.split_first()?;
-    let message = format!(
+    let cause = format!(
         "the volumes are from the namespace {namespace}, where the members would look for each other. If spec.backup \
-         names a prefix, change it first. Continue with the volume that was saved last; the others are kept. \
-         For {first}, run: kubectl -n {} annotate etcd {} --overwrite \
-         {RECOVER}='{}'",
-        names.namespace,
-        names.cluster,
-        json!({ "from": first, "discard": others })
+         names a prefix, change it first. Continue with the volume that was saved last; the others are kept"
     );
-    Some(Verdict::stalled(Reason::OtherNamespace, message))
+    let recover = Remedy::Annotate(
+        RECOVER,
+        json!({ "from": first, "discard": others }).to_string(),
+    );
+    Some(
+        Stall::choice(
+            Reason::OtherNamespace,
+            cause,
+            &format!("For {first}"),
+            recover,
+        )
+        .into(),
+    )
 }
 
 /// The message of the event for a recovery: which log entries may be lost, and which clients must be restarted.
@@ -47,8 +56,7 @@ pub fn recovery_message(status: &EtcdClusterStatus) -> Option<String> {
         .map(describe_last_entry)
         .unwrap_or_default();
     Some(format!(
-        "member {} continues alone; {own_entry}{last_seen}. If entries are lost, restart all clients that watch or cache once it \
-         serves: revisions that they have seen are used again for other writes",
+        "member {} continues alone; {own_entry}{last_seen}. Its revision is raised, so clients that watch must list their keys again",
         survivor.member
     ))
 }
@@ -116,27 +124,70 @@ fn lost_quorum_verdict(facts: &Facts<'_>) -> Option<Verdict> {
 
     let members_without_data = outages.iter().filter(|outage| outage.is_data_lost).count();
     let causes: Vec<&str> = outages.iter().map(|outage| outage.cause.as_str()).collect();
-    let remedy = if former_voters.len() - members_without_data >= quorum(former_voters.len()) {
-        "Bring the other members back: the cluster then recovers by itself. If they are lost for good"
-    } else {
-        "Restore the volumes. If they are lost for good"
-    };
-    let alternatives = if former_voters.len() == members_without_data {
-        "restore the cluster from a snapshot (documentation: 'Recover from a lost quorum')"
-    } else {
-        "continue with the data of one member, or restore the cluster from a snapshot (documentation: 'Recover \
-             from a lost quorum')"
-    };
-
-    let message = format!(
-        "{}. {remaining} of {} members are left, which is no quorum: reads and writes fail. {remedy}, {alternatives}. The remaining \
-         volumes are not changed{}{}",
+    let cause = format!(
+        "{}. {remaining} of {} members are left, which is no quorum: reads and writes fail",
         causes.join("; "),
         former_voters.len(),
-        describe_logs(facts),
-        stale_annotation_hint(facts)
     );
-    Some(Verdict::stalled(Reason::QuorumLost, message))
+    let remedy = if former_voters.len() - members_without_data >= quorum(former_voters.len()) {
+        let mut away = former_voters.clone();
+        away.retain(|number| outage_of(number).is_some_and(|outage| !outage.is_data_lost));
+        Remedy::BringBack(away)
+    } else {
+        Remedy::RestoreVolumes
+    };
+    Some(with_ways_out(
+        facts,
+        Stall::new(Reason::QuorumLost, cause, remedy),
+    ))
+}
+
+/// Adds what helps if the missing members are lost for good: each copy of the data that is left.
+fn with_ways_out(facts: &Facts<'_>, stall: Stall) -> Verdict {
+    let observed = facts.observed;
+    let if_lost = "If they are lost for good";
+    if has_survivor(facts) {
+        let note = format!(
+            "The remaining volumes are not changed{}{}",
+            describe_logs(facts),
+            stale_annotation_hint(facts)
+        );
+        return stall
+            .in_case(if_lost, Remedy::Recover)
+            .or(Remedy::Restore)
+            .note(note)
+            .into();
+    }
+    if facts.cluster_id.is_none() {
+        return stall
+            .in_case("If you do not need the data", Remedy::StartOver)
+            .into();
+    }
+
+    let stall = stall.in_case(if_lost, Remedy::Restore);
+    let retired = observed
+        .retired
+        .iter()
+        .filter(|(_, volume)| can_reinstate(facts, volume));
+    let Some((number, _)) = retired.max_by_key(|(_, volume)| volume.retired_at) else {
+        return stall.into();
+    };
+    let from = observed.names.member(*number);
+    let discard: Vec<String> = other_members(facts, *number)
+        .map(|(number, _)| observed.names.member(number))
+        .collect();
+    let case = format!(
+        "To continue with the retired PVC {from}, which lacks all writes since its member left"
+    );
+    stall
+        .in_case(
+            &case,
+            Remedy::Annotate(
+                RECOVER,
+                json!({ "from": from, "discard": discard }).to_string(),
+            ),
+        )
+        .into()
 }
 
 /// A sentence about a stale annotation, for messages; empty if there is none.
@@ -177,14 +228,13 @@ pub(crate) fn missing_members_verdict(facts: &Facts<'_>) -> Option<Verdict> {
     }
     let message = format!(
         "{} found no leader for a minute: reads and writes fail. The cluster had other members, and their volumes are \
-         missing. Restore those volumes. If they are lost for good, continue with the data of one member, or restore \
-         the cluster from a snapshot (documentation: 'Recover from a lost quorum'). The remaining volumes are not \
-         changed{}{}",
+         missing",
         facts.names_of(former_voters),
-        describe_logs(facts),
-        stale_annotation_hint(facts)
     );
-    Some(Verdict::stalled(Reason::QuorumLost, message))
+    Some(with_ways_out(
+        facts,
+        Stall::new(Reason::QuorumLost, message, Remedy::RestoreVolumes),
+    ))
 }
 
 /// Reports a loss that no replacement can repair. No new operation begins meanwhile.
@@ -195,6 +245,19 @@ pub(crate) fn report_lost_quorum(facts: &Facts<'_>) -> Option<Verdict> {
     }
     if let Some(verdict) = report_moved_members(facts) {
         return Some(verdict);
+    }
+    if facts.cluster_id.is_some()
+        && facts
+            .observed
+            .members
+            .keys()
+            .all(|number| !facts.has_objects(*number))
+    {
+        let cause = "the PVCs of all members are missing: reads and writes fail";
+        return Some(with_ways_out(
+            facts,
+            Stall::new(Reason::QuorumLost, cause, Remedy::RestoreVolumes),
+        ));
     }
     let former_voters = facts.members_with_run_record();
     if former_voters.len() > 1 && facts.cluster_id.is_some() {
@@ -218,10 +281,9 @@ pub(crate) fn report_lost_quorum(facts: &Facts<'_>) -> Option<Verdict> {
         .iter()
         .map(|reason| reason.message.as_str())
         .collect();
-    let message = format!(
-        "{}. No other member has this data: restore the volume. If you do not need the data, delete the cluster with \
-         its PVCs and create it again",
-        causes.join("; ")
-    );
-    Some(Verdict::stalled(first.reason, message))
+    let cause = format!("{}. No other member has this data", causes.join("; "));
+    Some(with_ways_out(
+        facts,
+        Stall::new(first.reason, cause, Remedy::RestoreVolumes),
+    ))
 }

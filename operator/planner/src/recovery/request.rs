@@ -17,11 +17,14 @@ use crate::{
         members::{data_loss, may_have_data},
         quorum,
     },
-    message::{ConditionReason, Reason},
+    message::{Reason, remedy::Remedy, stall::Stall},
     names::{FENCE, RECOVER, REPLACE},
-    observed::{member::ObservedMember, pod::ObservedPod},
+    observed::{
+        member::{ObservedMember, Volume},
+        pod::ObservedPod,
+    },
     recovery::report::missing_members_verdict,
-    step::verdict::Verdict,
+    step::{Step, VolumeStep, verdict::Verdict},
     time::saturating_add,
 };
 
@@ -102,14 +105,20 @@ pub(crate) fn requested_recovery(facts: &Facts<'_>) -> Option<Result<Recovery, S
 /// Reports why a requested recovery is refused.
 pub(crate) fn refuse_recovery(facts: &Facts<'_>) -> Option<Verdict> {
     let refusal = requested_recovery(facts)?.err()?;
-    Some(Verdict::stalled(
-        Reason::RecoveryRefused,
-        format!("the annotation {RECOVER} is refused: {refusal}"),
-    ))
+    let cause = format!("the annotation {RECOVER} is refused: {refusal}");
+    Some(
+        Stall::new(
+            Reason::RecoveryRefused,
+            cause,
+            Remedy::CorrectAnnotation(RECOVER),
+        )
+        .or(Remedy::RemoveAnnotation(RECOVER))
+        .into(),
+    )
 }
 
 /// Reports an annotation that would discard a member although the cluster has a quorum.
-pub(crate) fn stale_recovery(facts: &Facts<'_>) -> Option<ConditionReason> {
+pub(crate) fn stale_recovery(facts: &Facts<'_>) -> Option<Stall> {
     let observed = facts.observed;
     if !observed.has_quorum() {
         return None;
@@ -122,10 +131,50 @@ pub(crate) fn stale_recovery(facts: &Facts<'_>) -> Option<ConditionReason> {
     })?;
     let message = format!(
         "the annotation {RECOVER} would discard {member}, but a quorum of members is healthy, so no member is \
-         discarded. Remove the annotation ('kubectl annotate etcd {} {RECOVER}-'); use {} to replace single members",
-        observed.names.cluster, REPLACE
+         discarded"
     );
-    Some(ConditionReason::new(Reason::RecoveryRefused, message))
+    let stall = Stall::new(
+        Reason::RecoveryRefused,
+        message,
+        Remedy::RemoveAnnotation(RECOVER),
+    );
+    Some(stall.note(format!("The annotation {REPLACE} replaces single members")))
+}
+
+/// Whether a member has data with which it could continue alone.
+pub(crate) fn has_survivor(facts: &Facts<'_>) -> bool {
+    let mut members = facts.members_with_run_record().into_iter();
+    members.any(|number| data_loss(facts, number).is_none())
+}
+
+/// Whether a retired PVC has the data of this cluster, as it was when its member left.
+pub(crate) fn can_reinstate(facts: &Facts<'_>, volume: &Volume) -> bool {
+    !volume.is_lost_or_deleting()
+        && !volume.lacks_wal()
+        && volume.cluster_id.is_some()
+        && volume.cluster_id == facts.cluster_id
+}
+
+/// The step that lets a recovery continue from a retired PVC, if the annotation names one and no member has later data.
+pub(crate) fn reinstate_survivor(facts: &Facts<'_>) -> Option<Step> {
+    let observed = facts.observed;
+    let text = observed
+        .annotations
+        .get(RECOVER)
+        .filter(|text| !is_stale(facts, text))?;
+    let member = observed
+        .names
+        .member_number(&serde_json::from_str::<Request>(text).ok()?.from)?;
+    let volume = observed
+        .retired
+        .get(&member)
+        .filter(|volume| can_reinstate(facts, volume))?;
+    (!observed.has_quorum() && !has_survivor(facts)).then(|| {
+        Step::Volume(VolumeStep::ReinstateVolume {
+            member,
+            volume: volume.preconditions.clone(),
+        })
+    })
 }
 
 /// Whether this annotation value was already set while the cluster had a quorum: the status then has its hash.
@@ -231,6 +280,12 @@ fn check_survivor(facts: &Facts<'_>, name: &str) -> Result<i64, String> {
         ));
     };
 
+    if observed.members[&number].holds_deleted_volume() {
+        return Err(format!(
+            "the PVC of member {name} is being deleted, and would end with the restart of its pod. Create that PVC \
+             again first (documentation: 'Recover from a lost quorum', 'Keep a deleted PVC')"
+        ));
+    }
     let is_learner = facts.last_status(number).map(|last| last.role) == Some(Role::Learner);
     let obstacle = if observed.fenced.contains(&number) {
         Some(format!(

@@ -1,32 +1,44 @@
 //! The steps of a recovery: stop all other members, then start the survivor alone.
 
 use contract::Action;
-use crds::{
-    EtcdClusterStatus,
-    status::{LogEntry, Operation, OperationType},
-};
+use crds::status::{LogEntry, OperationType};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::{
-    facts::Facts,
-    message::Reason,
+    facts::{Facts, members::is_recovering},
+    message::{Reason, remedy::Remedy, stall::Stall},
     names::RECOVER,
     observed::{member::ObservedMember, pod::ObservedPod},
     recovery::request::{
         POD_TIMEOUT, Recovery, bootstrap_action, is_pod_timeout_over, other_members,
-        refuse_recovery, requested_recovery, split_risk_hint, unreachable_pod_node,
+        refuse_recovery, reinstate_survivor, requested_recovery, split_risk_hint,
+        unreachable_pod_node,
     },
     step::{
         PodStep, RecordStep, SetStep, Step,
+        change::StatusChange,
         members::{new_record, remove_from_service, start_member, stop_member},
         operation::new_operation,
         verdict::Verdict,
+        wait::Awaited,
     },
 };
 
 /// Lets one member continue alone, if there is no quorum and the annotation requests it.
-pub(crate) fn recover_quorum(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
+pub(crate) fn recover_quorum(facts: &Facts<'_>) -> Option<Verdict> {
     let observed = facts.observed;
+    if let Some(step) = reinstate_survivor(facts) {
+        return Some(Verdict::working(
+            step,
+            Reason::RecoveringQuorum,
+            "taking a retired PVC back",
+        ));
+    }
+    let current = facts
+        .status
+        .operation
+        .as_ref()
+        .filter(|_| is_recovering(&facts.status));
     let recovery = match requested_recovery(facts) {
         Some(Ok(recovery)) => recovery,
         // Discarded members must not be started again by later rules.
@@ -34,42 +46,37 @@ pub(crate) fn recover_quorum(facts: &Facts<'_>, status: &mut EtcdClusterStatus) 
             return refuse_recovery(facts);
         }
         // Continue as if there were no request.
-        _ => {
-            let is_recovery = |current: &mut Operation| current.r#type == OperationType::Recover;
-            status.operation.take_if(is_recovery);
-            return None;
-        }
+        _ => return current.map(|_| Verdict::pass().with(StatusChange::Operation(None))),
     };
-
-    let current = status
-        .operation
-        .as_ref()
-        .filter(|current| current.r#type == OperationType::Recover);
-    // Begin a new operation, unless one with this survivor is in progress.
-    if current.is_none_or(|current| current.member != recovery.survivor) {
-        // The names of discarded members are never reused, even if none of their objects is left.
-        status.next_member = status.next_member.max(recovery.highest_number + 1);
-        let mut operation =
-            new_operation(observed, OperationType::Recover, recovery.survivor, None);
-        // The same survivor may recover again later, when `next_member` has risen.
-        operation.id = format!("{}-{}", operation.id, status.next_member);
-        status.operation = Some(operation);
-        let unknown_entry = LogEntry {
-            member: observed.names.member(recovery.survivor),
-            term: 0,
-            index: 0,
-            seen_at: Time(observed.now),
-        };
-        let recovery_status = status.recovery.get_or_insert_default();
-        recovery_status.survivor = Some(observed.entry(recovery.survivor).unwrap_or(unknown_entry));
+    if current.is_some_and(|current| current.member == recovery.survivor) {
+        return Some(next_step(facts, facts.status.next_member, &recovery));
     }
-    Some(next_step(facts, status, &recovery))
+
+    // The names of discarded members are never reused, even if none of their objects is left.
+    let next_member = facts.status.next_member.max(recovery.highest_number + 1);
+    let mut operation = new_operation(observed, OperationType::Recover, recovery.survivor, None);
+    // The same survivor may recover again later, when `next_member` has risen.
+    operation.id = format!("{}-{next_member}", operation.id);
+    let entry = observed.entry(recovery.survivor).unwrap_or(LogEntry {
+        member: observed.names.member(recovery.survivor),
+        term: 0,
+        index: 0,
+        seen_at: Time(observed.now),
+    });
+    let verdict = next_step(facts, next_member, &recovery).in_operation(operation);
+    Some(
+        verdict
+            .with(StatusChange::NextMember(next_member))
+            .with(StatusChange::Survivor(entry)),
+    )
 }
 
 /// The next step of a recovery: first stop the others, then restart the survivor.
-fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus, recovery: &Recovery) -> Verdict {
+fn next_step(facts: &Facts<'_>, next_member: i64, recovery: &Recovery) -> Verdict {
     let survivor = recovery.survivor;
     let name = |number| facts.observed.names.member(number);
+    let termination =
+        |number| Step::Wait(Awaited::Removal("pod", facts.observed.names.pod(number)));
     let working = |step, message: String| Verdict::working(step, Reason::RecoveringQuorum, message);
     // Step 1: take all other members out of the client Service, and stop them.
     for (number, member) in other_members(facts, survivor) {
@@ -106,7 +113,7 @@ fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus, recovery: &Recovery)
             "{}: waiting until its pod has terminated{cause}",
             name(number)
         );
-        return working(Step::Wait, message);
+        return working(termination(number), message);
     }
 
     // Step 2: stop the survivor, set its record to `force-new`, and start it again.
@@ -120,12 +127,15 @@ fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus, recovery: &Recovery)
             return working(step, "stopping it, to continue alone");
         }
         if !is_terminated(member) {
-            return working(Step::Wait, "waiting until its pod has terminated");
+            return working(
+                termination(survivor),
+                "waiting until its pod has terminated",
+            );
         }
         let mut force_record = new_record(facts, survivor, Action::ForceNew, None);
         // The server executes `force-new` once for each record ID, so each recovery needs its own. `next_member` is
         // constant during a recovery, and rises afterwards when members join.
-        force_record.record_id = format!("{}-{}", force_record.record_id, status.next_member);
+        force_record.record_id = format!("{}-{next_member}", force_record.record_id);
         let step = Step::Record(RecordStep::WriteRecord {
             member: survivor,
             record: force_record,
@@ -149,10 +159,16 @@ fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus, recovery: &Recovery)
     let pod = member.pod.as_ref().filter(|pod| !pod.deleting);
     if let Some(cause) = pod.and_then(|pod| start_failure(facts, pod)) {
         let message = format!(
-            "member {survivor_name} was chosen to continue alone, but does not start: {cause}. Fix it, or name another member \
-             in the annotation {RECOVER}"
+            "member {survivor_name} was chosen to continue alone, but does not start: {cause}"
         );
-        return Verdict::stalled(Reason::RecoveryFailed, message);
+        let stall = Stall::new(
+            Reason::RecoveryFailed,
+            message,
+            Remedy::BringBack(vec![survivor]),
+        );
+        return stall
+            .in_case("To name another member", Remedy::CorrectAnnotation(RECOVER))
+            .into();
     }
 
     // If the survivor is still leaderless, it started before its `force-new` record was mounted. Restart it.
@@ -164,7 +180,10 @@ fn next_step(facts: &Facts<'_>, status: &EtcdClusterStatus, recovery: &Recovery)
     {
         return working(step, "it did not read its bootstrap record; restarting it");
     }
-    working(Step::Wait, "waiting until it serves")
+    working(
+        Step::Wait(Awaited::Pod(survivor)),
+        "waiting until it serves",
+    )
 }
 
 /// Whether a member has no pod and gets none.

@@ -1,10 +1,9 @@
 //! Gives the current spec to members that do not run, outside of the rolling update.
 
 use contract::Action;
-use crds::EtcdClusterStatus;
 
 use crate::{
-    desired::TemplateId,
+    desired::template::TemplateId,
     facts::{
         Facts,
         held::{PodKind, held_spec},
@@ -77,16 +76,13 @@ fn is_held_while_drained(
 }
 
 /// Updates a failed member to the current spec at once. That may fix it, and costs no availability. It needs no quorum.
-pub(crate) fn update_failed_members(
-    facts: &Facts<'_>,
-    status: &mut EtcdClusterStatus,
-) -> Option<Verdict> {
+pub(crate) fn update_failed_members(facts: &Facts<'_>) -> Option<Verdict> {
     let observed = facts.observed;
     if observed.spec.update.paused || quota_too_small(facts).is_some() {
         return None;
     }
 
-    let leaving = unneeded_leaving_member(facts, status);
+    let leaving = unneeded_leaving_member(facts);
     let members = observed
         .members
         .iter()

@@ -1,39 +1,45 @@
 //! Restarts the next outdated member with the current spec.
 
-use crds::{
-    EtcdClusterStatus,
-    status::{Operation, OperationType},
-};
+use crds::status::{Operation, OperationType};
 
 use crate::{
     facts::{
-        Facts, flags::invalid_flags, members::are_all_ready, pods::is_blocked_by_anti_affinity,
-        sites::standby_members, updates::needs_update,
+        Facts,
+        flags::invalid_flags,
+        members::are_all_ready,
+        pods::is_crowded,
+        sites::standby_members,
+        updates::{needs_update, outdated_members},
     },
-    message::Reason,
+    message::{Reason, stall::Stall},
     observed::member::ObservedStatefulSet,
-    rollout::state::{UpdateState, is_ready_and_caught_up, is_stuck, update_state},
+    rollout::state::{UpdateState, halt_reason, is_ready_and_caught_up, is_stuck, update_state},
     step::{
-        PodStep, SetStep, Step,
-        leadership::transfer_leadership,
-        operation::{begin_operation, new_operation},
-        verdict::Verdict,
+        PodStep, SetStep, Step, leadership::step_down, operation::new_operation, verdict::Verdict,
+        wait::Awaited,
     },
 };
 
-/// Reports a rolling update that is halted, or that waits although all members are ready.
+/// Waits for a rolling update that is halted, or that cannot go on although all members are ready.
 pub(crate) fn await_update(facts: &Facts<'_>) -> Option<Verdict> {
     match update_state(facts) {
-        UpdateState::Halted(cause) => {
-            // Refused flags are the more specific explanation.
-            let cause = invalid_flags(facts).unwrap_or(cause);
-            Some(Verdict::stalled(cause.reason, cause.message))
-        }
-        UpdateState::Waits(cause) if are_all_ready(facts) => {
-            Some(Verdict::working(Step::Wait, cause.reason, cause.message))
+        // Refused flags are the more specific explanation.
+        UpdateState::Halted(stall) => Some(invalid_flags(facts).unwrap_or(stall).into()),
+        UpdateState::Waits(awaited, cause) if are_all_ready(facts) => {
+            Some(Verdict::wait(awaited, cause.reason, cause.message))
         }
         _ => None,
     }
+}
+
+/// Reports a halted update while another rule waits, perhaps for the very member that has halted it.
+pub(crate) fn halted_update(facts: &Facts<'_>) -> Option<Stall> {
+    facts
+        .status
+        .halted
+        .as_ref()
+        .filter(|_| facts.observed.has_quorum())?;
+    halt_reason(facts, &outdated_members(facts))
 }
 
 /// The step that updates a member's StatefulSet to the current spec.
@@ -45,36 +51,23 @@ pub(crate) fn update_stateful_set(member: i64, set: &ObservedStatefulSet) -> Ste
 }
 
 /// Begins to restart the next outdated member.
-pub(crate) fn update_member(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
+pub(crate) fn update_member(facts: &Facts<'_>) -> Option<Verdict> {
     let UpdateState::Next(number) = update_state(facts) else {
         return None;
     };
     let operation = new_operation(facts.observed, OperationType::Roll, number, None);
-    begin_operation(status, &operation);
-    let verdict = restart_member(facts, &operation);
-    if verdict.is_none() {
-        status.operation = None;
-    }
-    verdict
+    Some(restart_member(facts, &operation)?.in_operation(operation))
 }
 
 /// Updates members early if their pods have a required anti-affinity that the spec no longer has, and it blocks another
 /// pod. This avoids a deadlock: an operation waits for that pod, and an ordinary update waits for the operation.
-pub(crate) fn update_to_lift_anti_affinity(
-    facts: &Facts<'_>,
-    status: &mut EtcdClusterStatus,
-) -> Option<Verdict> {
-    let operation = status.operation.as_ref();
+pub(crate) fn update_to_lift_anti_affinity(facts: &Facts<'_>) -> Option<Verdict> {
+    let operation = facts.status.operation.as_ref();
     let is_rolling = operation.is_some_and(|operation| operation.r#type == OperationType::Roll);
-    let is_anti_affinity_required = facts.observed.spec.pod.has_required_anti_affinity();
-    let mut members = facts.observed.members.keys();
-    if is_rolling
-        || is_anti_affinity_required
-        || !members.any(|number| is_blocked_by_anti_affinity(facts, *number))
-    {
+    if is_rolling || !is_crowded(facts) {
         return None;
     }
-    update_member(facts, status)
+    update_member(facts)
 }
 
 /// Whether a restart is still needed. It is cancelled when this member or another one needs a repair.
@@ -129,21 +122,21 @@ pub(crate) fn restart_member(facts: &Facts<'_>, operation: &Operation) -> Option
     }
 
     let Some(pod) = pod else {
-        return working(Step::Wait, "waiting for its new pod");
+        return working(Step::Wait(Awaited::Pod(number)), "waiting for its new pod");
     };
     if !needs_update(facts, &pod.template) {
         return if is_ready_and_caught_up(facts, number) {
             None
         } else {
-            working(Step::Wait, "waiting until it runs again and has caught up")
+            working(
+                Step::Wait(Awaited::Data(number)),
+                "waiting until it runs again and has caught up",
+            )
         };
     }
 
-    if facts.is_leader(number) && facts.voters.len() > 1 {
-        return match transfer_leadership(facts, number, observed_member) {
-            Some(step) => working(step, "transferring leadership"),
-            None => working(Step::Wait, "waiting for a member that can become leader"),
-        };
+    if let Some(step) = step_down(facts, number, observed_member) {
+        return working(step, "transferring leadership");
     }
     let step = Step::Pod(PodStep::EvictPod {
         member: number,
@@ -157,8 +150,8 @@ pub(crate) fn update_standby(facts: &Facts<'_>, do_all_follow: bool) -> Option<V
     let number = match update_state(facts) {
         UpdateState::Next(number) => number,
 
-        UpdateState::Waits(cause) if do_all_follow => {
-            return Some(Verdict::working(Step::Wait, cause.reason, cause.message));
+        UpdateState::Waits(awaited, cause) if do_all_follow => {
+            return Some(Verdict::wait(awaited, cause.reason, cause.message));
         }
         _ => return await_update(facts),
     };

@@ -9,10 +9,10 @@ use crate::{
         pods::{FAILURE_TIMEOUT, READY_TIMEOUT, is_ready_but_unresponsive, pod_creation_failure},
         quorum,
         sites::is_standby,
-        updates::{outdated_members, update_hold_reason},
+        updates::{needs_update, outdated_members, update_hold_reason},
         volumes::{depends_on_deleted_volumes, quota_too_small, volume_mismatch},
     },
-    message::{ConditionReason, Reason},
+    message::{ConditionReason, Reason, remedy::Remedy, stall::Stall},
     names::RESTART,
     observed::{
         member::ObservedMember,
@@ -22,7 +22,7 @@ use crate::{
         restart::update_stateful_set,
         version::{target_version, version_wait},
     },
-    step::deferred::report_deferred,
+    step::{deferred::report_deferred, wait::Awaited},
     time::saturating_add,
 };
 
@@ -37,9 +37,9 @@ pub(crate) enum UpdateState {
     /// The spec pauses the update, or restricts it to a maintenance window.
     Held(ConditionReason),
     /// The update needs a user, usually because an updated member does not run. The others are not updated.
-    Halted(ConditionReason),
-    /// The update continues by itself when the reason is gone.
-    Waits(ConditionReason),
+    Halted(Stall),
+    /// The update continues by itself when this has happened.
+    Waits(Awaited, ConditionReason),
     /// This member is updated next.
     Next(i64),
 }
@@ -52,6 +52,7 @@ pub(crate) fn update_state(facts: &Facts<'_>) -> UpdateState {
     }
     if !observed.members.is_empty() && target_version(facts) != observed.version() {
         return waiting_state(
+            Awaited::Members,
             Reason::Updating,
             "updating the members to another version".to_owned(),
         );
@@ -79,6 +80,7 @@ pub(crate) fn update_state(facts: &Facts<'_>) -> UpdateState {
     let voters = facts.full_members();
     if let Some(obstacle) = restart_obstacle(facts, &voters, &outdated) {
         return waiting_state(
+            Awaited::Members,
             Reason::Updating,
             format!("the update of {names} waits{obstacle}"),
         );
@@ -103,6 +105,7 @@ pub(crate) fn update_state(facts: &Facts<'_>) -> UpdateState {
     match candidates.first() {
         Some(next) => UpdateState::Next(*next),
         None => waiting_state(
+            Awaited::Members,
             Reason::Updating,
             format!("the update of {names} waits until they are voters"),
         ),
@@ -164,8 +167,8 @@ fn restart_obstacle(facts: &Facts<'_>, voters: &[i64], outdated: &[i64]) -> Opti
         .then(|| " until the cluster keeps its quorum with one member down".to_owned())
 }
 
-fn waiting_state(reason: Reason, message: String) -> UpdateState {
-    UpdateState::Waits(ConditionReason::new(reason, message))
+fn waiting_state(awaited: Awaited, reason: Reason, message: String) -> UpdateState {
+    UpdateState::Waits(awaited, ConditionReason::new(reason, message))
 }
 
 /// Outdated members that were updated later than some up-to-date voter. That happens only if the user reverted a change
@@ -215,6 +218,7 @@ pub(crate) fn canary_wait(
     let until = saturating_add(ready_since, canary.soak_time());
     (facts.observed.now < until).then(|| {
         waiting_state(
+            Awaited::Time(until),
             Reason::CanarySoaking,
             format!("{member} is updated; the next member follows after {until}"),
         )
@@ -269,20 +273,21 @@ pub(crate) fn record_halt(facts: &Facts<'_>, status: &mut EtcdClusterStatus) {
 }
 
 /// Why the update is halted, if it is.
-fn halt_reason(facts: &Facts<'_>, outdated: &[i64]) -> Option<ConditionReason> {
+pub(crate) fn halt_reason(facts: &Facts<'_>, outdated: &[i64]) -> Option<Stall> {
     let Some((number, failed)) = failed_after_update(facts, outdated) else {
         let member = &stored_halt(facts, outdated)?.member;
-        let message = format!(
-            "member {member} did not run after its update, so the others are not updated. Correct the spec, revert the \
-             change, or retry with the annotation {RESTART}"
-        );
-        return Some(ConditionReason::new(Reason::UpdateHalted, message));
+        let message =
+            format!("member {member} did not run after its update, so the others are not updated");
+        let stall = Stall::new(Reason::UpdateHalted, message, Remedy::correct("the spec"));
+        return Some(stall.note(format!(
+            "A new value of the annotation {RESTART} retries the update"
+        )));
     };
     let problem = failed
         .pod
         .as_ref()
         .and_then(|pod| pod.problem.clone())
-        .or_else(|| pod_creation_failure(facts, number, failed))
+        .or_else(|| pod_creation_failure(facts, failed))
         .unwrap_or_else(|| "its pod is not ready".to_owned());
     let symptom = if is_ready_but_unresponsive(facts, number, failed) {
         "does not answer the operator although its pod is ready".to_owned()
@@ -290,13 +295,11 @@ fn halt_reason(facts: &Facts<'_>, outdated: &[i64]) -> Option<ConditionReason> {
         format!("does not run: {problem}")
     };
     let member = facts.observed.names.member(number);
-    Some(ConditionReason::new(
-        Reason::UpdateHalted,
-        format!(
-            "member {member} is updated, but {symptom}, so the others are not updated. Correct the spec or revert the \
-             change: {member} is then updated at once"
-        ),
-    ))
+    let cause = format!("member {member} is updated, but {symptom}, so the others are not updated");
+    let stall = Stall::new(Reason::UpdateHalted, cause, Remedy::correct("the spec"));
+    Some(stall.note(format!(
+        "After a correction or a revert, {member} is updated at once"
+    )))
 }
 
 /// The state of the update while a failed write to a StatefulSet waits for its retry.
@@ -310,7 +313,12 @@ fn deferred_update(facts: &Facts<'_>, outdated: &[i64]) -> Option<UpdateState> {
     let (number, set) = outdated.iter().find_map(set_of)?;
     let verdict = report_deferred(facts, &update_stateful_set(number, set))?;
     let halted = verdict.stalled.map(UpdateState::Halted);
-    halted.or_else(|| verdict.working.map(UpdateState::Waits))
+    halted.or_else(|| {
+        Some(UpdateState::Waits(
+            Awaited::of(&verdict.step)?,
+            verdict.working?,
+        ))
+    })
 }
 
 /// Whether a member is ready, healthy and caught up.
@@ -332,10 +340,13 @@ pub(crate) fn is_ready_and_caught_up(facts: &Facts<'_>, number: i64) -> bool {
         return pod.is_some_and(|pod| !pod.deleting) && facts.is_working(number) && !is_worse;
     }
     let is_ready = pod.is_some_and(|pod| pod.ready && !pod.deleting);
-    is_ready && facts.is_healthy(number) && facts.has_recent_log(number)
+    // An update may be what ends a refusal of writes, so only an updated member must commit them.
+    let refuses_writes = member.is_some_and(|member| member.write_refusal().is_some())
+        && pod.is_some_and(|pod| !needs_update(facts, &pod.template));
+    is_ready && !refuses_writes && facts.is_healthy(number) && facts.has_recent_log(number)
 }
 
-/// A member's pod, if it is not ready and the member is unhealthy.
+/// A member's pod, if it is not ready because the member is unhealthy, or because of another part of the pod.
 pub(crate) fn unready_pod<'a>(
     facts: &Facts<'_>,
     number: i64,
@@ -345,7 +356,7 @@ pub(crate) fn unready_pod<'a>(
         .pod
         .as_ref()
         .filter(|pod| !pod.deleting && !pod.ready);
-    pod.filter(|_| !facts.is_working(number))
+    pod.filter(|pod| pod.problem.is_some() || !facts.is_working(number))
 }
 
 /// Whether a member will not recover by itself: it refuses to start, has long been unready, gets no pod, or is
@@ -365,7 +376,7 @@ pub(crate) fn is_stuck(facts: &Facts<'_>, number: i64, member: &ObservedMember) 
     });
     is_unready_too_long
         || is_ready_but_unresponsive(facts, number, member)
-        || pod_creation_failure(facts, number, member).is_some()
+        || pod_creation_failure(facts, member).is_some()
 }
 
 /// Whether a member's volume or node keeps it from running, whatever its pod template is.

@@ -3,14 +3,16 @@
 //! A cluster accepts a server of an older etcd version only after a downgrade to that version is enabled and all
 //! databases have its storage version. So the downgrade comes first, and members keep their version until then.
 
+use crds::requests::BackupPhase;
+
 use crate::{
     facts::{
         Facts,
         updates::{pending_upgrade_backup, update_hold_reason, version_obstacle, version_problem},
     },
-    message::{ConditionReason, Reason},
+    message::{ConditionReason, Reason, remedy::Remedy, stall::Stall},
     rollout::state::UpdateState,
-    step::{EtcdStep, Step, deferred::is_deferred, verdict::Verdict},
+    step::{EtcdStep, Step, deferred::is_deferred, verdict::Verdict, wait::Awaited},
     versions::{Number, etcd_version, highest_version, text},
 };
 
@@ -72,8 +74,25 @@ fn is_downgraded(facts: &Facts<'_>, etcd_target: Number) -> bool {
 
 /// Why members are not updated to another version yet.
 pub(crate) fn version_wait(facts: &Facts<'_>) -> Option<UpdateState> {
-    if let Some(reason) = pending_upgrade_backup(facts) {
-        return Some(UpdateState::Waits(reason));
+    if let Some((name, phase)) = pending_upgrade_backup(facts) {
+        let cause = format!("the upgrade waits for the EtcdBackup {name}");
+        if phase != BackupPhase::Failed {
+            return Some(UpdateState::Waits(
+                Awaited::Backup,
+                ConditionReason::new(Reason::AwaitingBackup, cause),
+            ));
+        }
+        let retry = Remedy::Delete(format!("etcdbackup {name}"));
+        let stall = Stall::choice(
+            Reason::AwaitingBackup,
+            format!("{cause}, which failed"),
+            "To retry",
+            retry,
+        );
+        return Some(UpdateState::Halted(stall.in_case(
+            "To go on without it",
+            Remedy::set("spec.backup.beforeUpgrade", false),
+        )));
     }
     let desired = desired_version(facts);
     let etcd_target = downgrade_target(facts, &desired)
@@ -94,10 +113,10 @@ pub(crate) fn version_wait(facts: &Facts<'_>) -> Option<UpdateState> {
         text(etcd_target),
         unresponsive_hint.unwrap_or_default()
     );
-    Some(UpdateState::Waits(ConditionReason::new(
-        Reason::Updating,
-        message,
-    )))
+    Some(UpdateState::Waits(
+        Awaited::Members,
+        ConditionReason::new(Reason::Updating, message),
+    ))
 }
 
 /// Enables a downgrade to the desired etcd version, or cancels one that is no longer needed.

@@ -4,8 +4,9 @@ use succession::text::find_problem;
 
 use crate::{
     facts::Facts,
-    message::{Reason, normalize_message},
-    step::{Step, verdict::Verdict},
+    message::{Reason, normalize_message, remedy::Remedy, stall::Stall},
+    names::REPLACE,
+    step::{Step, verdict::Verdict, wait::Awaited},
 };
 
 /// Says whether all members follow.
@@ -13,18 +14,34 @@ pub(crate) fn report_following(facts: &Facts<'_>) -> Verdict {
     let observed = facts.observed;
     if let Some((number, _)) = observed.sites.iter().find(|(_, site)| site.differs) {
         let message = format!(
-            "the hashes of {} and the primary differ. Check the primary's members, and replace this one if they agree",
+            "the hashes of {} and the primary differ",
             observed.names.member(*number)
         );
-        return Verdict::stalled(Reason::CopyDiffers, message);
+        let stall = Stall::new(
+            Reason::CopyDiffers,
+            message,
+            Remedy::elsewhere("check the primary's members"),
+        );
+        return stall
+            .in_case(
+                "If they agree",
+                Remedy::Annotate(REPLACE, observed.names.member(*number)),
+            )
+            .into();
     }
     if let Some((number, site)) = observed.sites.iter().find(|(_, site)| site.needs_rejoin()) {
         let message = format!(
-            "{}: {}. In place of that rejoin, replace the members with 'kubectl cairn replace'",
+            "{}: {}",
             observed.names.member(*number),
             normalize_message(&site.problem)
         );
-        return Verdict::stalled(Reason::NotFollowing, message);
+        return Stall::choice(
+            Reason::NotFollowing,
+            message,
+            "In place of that rejoin",
+            Remedy::elsewhere("replace the members with 'kubectl cairn replace'"),
+        )
+        .into();
     }
     let mut running = observed
         .members
@@ -42,7 +59,7 @@ pub(crate) fn report_following(facts: &Facts<'_>) -> Verdict {
         ))
     });
     match problem {
-        Some(problem) => Verdict::working(Step::Wait, Reason::NotFollowing, problem),
+        Some(problem) => Verdict::wait(Awaited::OtherSite, Reason::NotFollowing, problem),
         None => Verdict::without_reason(Step::Rest),
     }
 }

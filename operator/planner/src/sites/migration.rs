@@ -29,13 +29,16 @@ use kube::ResourceExt;
 
 use crate::{
     facts::{Facts, sites::is_migrating},
-    message::{ConditionReason, Reason, truncate_message},
+    message::{Reason, remedy::Remedy, stall::Stall, truncate_message},
     names::{CLIENT_PORT, CUTOVER, Names},
     sites::migration::services::{
         find_failure, find_lost_address, find_refusal, find_unmoved, is_any_moved, move_services,
         record_services,
     },
-    step::{PodStep, SetStep, SharedStep, Step, migration::MigrationStep, verdict::Verdict},
+    step::{
+        PodStep, SetStep, SharedStep, Step, change::StatusChange, migration::MigrationStep,
+        verdict::Verdict, wait::Awaited,
+    },
 };
 
 const DEFAULT_MAX_PAUSE: Duration = Duration::from_secs(30);
@@ -51,57 +54,79 @@ const MAX_REQUEST_CHARS: usize = 64;
 
 /// Whether clients wait for the operator, so that it must not wait between its passes.
 pub fn is_cutting_over(status: &EtcdClusterStatus, now: jiff::Timestamp) -> bool {
-    paused_for(status, now).is_some_and(|pause| pause < STUCK_AFTER)
+    paused_for(status.migration.as_deref(), now).is_some_and(|pause| pause < STUCK_AFTER)
 }
 
-fn paused_for(status: &EtcdClusterStatus, now: jiff::Timestamp) -> Option<SignedDuration> {
-    let migration = status.migration.as_ref()?;
+fn paused_for(migration: Option<&MigrationStatus>, now: jiff::Timestamp) -> Option<SignedDuration> {
+    let migration = migration?;
     let paused_at = migration.cutover.as_ref()?.paused_at.as_ref()?;
     (migration.phase == MigrationPhase::CuttingOver).then(|| now.duration_since(paused_at.0))
 }
 
 /// The rule for all steps. While writes are paused, it also keeps later rules from deciding.
-pub(crate) fn cut_over(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
-    let verdict = decide(facts, status)?;
-    let is_urgent = is_cutting_over(status, facts.observed.now);
-    (verdict.changes_anything() || is_urgent).then_some(verdict)
+pub(crate) fn cut_over(facts: &Facts<'_>) -> Option<Verdict> {
+    let (verdict, migration) = decide(facts)?;
+    let is_urgent = paused_for(migration.as_deref(), facts.observed.now)
+        .is_some_and(|pause| pause < STUCK_AFTER);
+    let verdict = verdict.filter(|verdict| verdict.changes_anything() || is_urgent);
+    Some(
+        verdict
+            .unwrap_or_else(Verdict::pass)
+            .with(StatusChange::Migration(migration)),
+    )
 }
 
 /// The rule that waits for the follower or for a user. It comes after the rules that may help the follower.
-pub(crate) fn follow_source(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
-    decide(facts, status)
+pub(crate) fn follow_source(facts: &Facts<'_>) -> Option<Verdict> {
+    let (verdict, migration) = decide(facts)?;
+    Some(verdict?.with(StatusChange::Migration(migration)))
 }
 
-/// Updates `status.migration`, and decides. `None` leaves the first member to the bootstrap.
-fn decide(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
+/// The verdict, and the next `status.migration`. `None` for a cluster without a migration.
+fn decide(facts: &Facts<'_>) -> Option<(Option<Verdict>, Option<Box<MigrationStatus>>)> {
+    let mut migration = facts.status.migration.clone();
+    (migration.is_some() || facts.observed.spec.migrate().is_some())
+        .then(|| (advance(facts, &mut migration), migration))
+}
+
+/// Updates the migration's status, and decides. `None` leaves the first member to the bootstrap.
+fn advance(facts: &Facts<'_>, status: &mut Option<Box<MigrationStatus>>) -> Option<Verdict> {
     let observed = facts.observed;
     if observed.spec.migrate().is_none() {
         // The next pod would have no source, and start an empty cluster.
-        if is_migrating(status) && facts.cluster_id.is_none() {
-            let message = "spec.bootstrap.migrate was removed before the migration was completed. Put it back. To \
-                           give the migration up, delete the EtcdCluster and its PVC";
-            return Some(Verdict::stalled(Reason::MigrationRemoved, message));
+        if is_migrating(&facts.status) && facts.cluster_id.is_none() {
+            let cause = "spec.bootstrap.migrate was removed before the migration was completed";
+            let stall = Stall::new(
+                Reason::MigrationRemoved,
+                cause,
+                Remedy::correct("spec.bootstrap.migrate"),
+            );
+            return Some(
+                stall
+                    .in_case("To give the migration up", Remedy::StartOver)
+                    .into(),
+            );
         }
-        status.migration = None;
+        *status = None;
         return None;
     }
 
     if facts.cluster_id.is_some() {
         // A cluster that had its data before, or from a backup, replaces nothing.
-        let phase = status.migration.as_ref().map(|migration| migration.phase);
+        let phase = status.as_ref().map(|migration| migration.phase);
         if !has_replaced_source(facts)
             && !matches!(
                 phase,
                 Some(MigrationPhase::CuttingOver | MigrationPhase::Completed)
             )
         {
-            status.migration = None;
+            *status = None;
             return None;
         }
-        return complete(facts, status.migration.get_or_insert_default());
+        return complete(facts, status.get_or_insert_default());
     }
 
-    let migration = status.migration.get_or_insert_default();
+    let migration = status.get_or_insert_default();
     match &observed.migration.follower {
         Some((number, follower)) => {
             record_progress(facts, follower, migration);
@@ -186,7 +211,7 @@ fn ask(facts: &Facts<'_>, number: i64, request: Request, message: &str) -> Verdi
     let member = facts.observed.members.get(&number);
     match member.and_then(|member| member.pod.as_ref()?.ip.clone()) {
         Some(address) => working(MigrationStep::Ask(address, request), message),
-        None => working(Step::Wait, message),
+        None => working(Step::Wait(Awaited::Source), message),
     }
 }
 
@@ -243,7 +268,8 @@ fn continue_with(
     if follower.vote.phase == Phase::Committed {
         record_services(facts, migration);
         let moving = move_services(facts, migration);
-        return moving.unwrap_or_else(|| working(Step::Wait, "starting the first member"));
+        return moving
+            .unwrap_or_else(|| working(Step::Wait(Awaited::Source), "starting the first member"));
     }
 
     // Once the source is being stopped, finishing is safer: a member that stops may remove itself from its cluster.
@@ -263,7 +289,7 @@ fn continue_with(
             .filter(|_| !follower.vote.is_holding());
         let failure = is_withdrawn
             .then(|| format!("the annotation {CUTOVER} was changed or removed"))
-            .or_else(|| find_refusal(facts).map(|refusal| refusal.message))
+            .or_else(|| find_refusal(facts).map(|refusal| refusal.describe(facts.observed).message))
             .or(problem);
         cutover.failure = failure.map(truncate_message);
     }
@@ -286,7 +312,10 @@ fn continue_with(
         });
     }
     if follower.is_pausing {
-        return working(Step::Wait, "writes are paused: comparing the last changes");
+        return working(
+            Step::Wait(Awaited::Source),
+            "writes are paused: comparing the last changes",
+        );
     }
 
     let pod = facts
@@ -312,7 +341,7 @@ fn continue_with(
     }
     if !follower.is_prepared || !pod.is_some_and(|pod| pod.ready) {
         return working(
-            Step::Wait,
+            Step::Wait(Awaited::Source),
             "comparing the hashes of the copy and the source",
         );
     }
@@ -328,7 +357,7 @@ fn stop_source(facts: &Facts<'_>, target: String) -> Option<Verdict> {
         return Some(working(MigrationStep::StopSource(target), message));
     }
 
-    (!source.pods.is_empty()).then(|| working(Step::Wait, message))
+    (!source.pods.is_empty()).then(|| working(Step::Wait(Awaited::Source), message))
 }
 
 /// The decision while the follower is in no attempt.
@@ -374,30 +403,25 @@ fn follow(
     }
     if follower.is_fenced {
         record_pause(facts, follower, migration);
-        return working(Step::Wait, "aborted: lifting the fence");
+        return working(Step::Wait(Awaited::Source), "aborted: lifting the fence");
     }
     if let Some(refusal) = find_refusal(facts) {
-        return Verdict {
-            step: Step::Wait,
-            stalled: Some(refusal),
-            working: None,
-        };
+        return Verdict::without_reason(Step::Wait(Awaited::Source)).stalled_by(refusal);
     }
     record_services(facts, migration);
     if let Some(problem) = &follower.problem {
-        let stalled = ConditionReason::new(
+        let cause = format!("the source cannot be migrated now: {problem}");
+        let stall = Stall::new(
             Reason::SourceUnusable,
-            format!("the source cannot be migrated now: {problem}"),
+            cause,
+            Remedy::elsewhere("mend that at the source"),
         );
-        return Verdict {
-            step: Step::Wait,
-            stalled: Some(stalled),
-            working: None,
-        };
+        return Verdict::without_reason(Step::Wait(Awaited::Source))
+            .stalled_by(stall.or(Remedy::correct("spec.bootstrap.migrate")));
     }
     if !is_copied {
         return Verdict::working(
-            Step::Wait,
+            Step::Wait(Awaited::Source),
             Reason::Copying,
             "copying the source: see status.migration",
         );
@@ -454,9 +478,13 @@ fn begin_if_requested(
             )
         }
         Some((Some(failure), _)) => {
-            let message =
-                format!("the cut-over was aborted: {failure}. Run 'kubectl cairn cutover' again");
-            Verdict::stalled(Reason::CutoverFailed, message)
+            let message = format!("the cut-over was aborted: {failure}");
+            Stall::new(
+                Reason::CutoverFailed,
+                message,
+                Remedy::elsewhere("run 'kubectl cairn cutover' again"),
+            )
+            .into()
         }
         _ => Verdict::working(
             Step::Rest,
@@ -497,14 +525,11 @@ fn update_first_member(facts: &Facts<'_>) -> Option<Verdict> {
 }
 
 /// A problem that needs a user, whichever rule has decided.
-pub(crate) fn migration_problem(
-    facts: &Facts<'_>,
-    status: &EtcdClusterStatus,
-) -> Option<ConditionReason> {
+pub(crate) fn migration_problem(facts: &Facts<'_>) -> Option<Stall> {
     let observed = facts.observed;
     let source = &observed.migration;
     let set = &observed.spec.migrate()?.stateful_set;
-    let Some(migration) = &status.migration else {
+    let Some(migration) = &facts.status.migration else {
         return find_unmoved(facts, None)
             .filter(|_| facts.cluster_id.is_some() && !has_replaced_source(facts));
     };
@@ -512,35 +537,63 @@ pub(crate) fn migration_problem(
         return find_failure(facts, migration).or_else(|| find_unmoved(facts, Some(migration))).or_else(|| find_lost_address(facts)).or_else(|| {
             let message = format!(
                 "the StatefulSet {set} of the old etcd was scaled up again. Its data stays fenced, and it gets no clients from \
-                 the moved Services. Scale it to zero. {}",
-                helm_advice(&observed.names)
+                 the moved Services"
             );
-            (source.source_replicas() > 0).then(|| ConditionReason::new(Reason::SourceRestarted, message))
+            let stall = Stall::new(Reason::SourceRestarted, message, Remedy::elsewhere("scale it to zero"));
+            (source.source_replicas() > 0).then(|| stall.note(helm_advice(&observed.names)))
         });
     }
 
-    paused_for(status, observed.now).filter(|pause| *pause >= STUCK_AFTER)?;
-    let message = match (&source.follower, source.pods.first()) {
-        _ if observed.spec.paused => "spec.paused is true in the middle of a cut-over. Set it to false".to_owned(),
-        (Some((_, follower)), _) if follower.vote.phase == Phase::Aborted => {
-            format!("the cut-over was aborted, and the fence stays until the StatefulSet {set} has a quorum again")
-        }
+    paused_for(Some(migration), observed.now).filter(|pause| *pause >= STUCK_AFTER)?;
+    let stall = |cause: &str, remedy| Stall::new(Reason::CutoverStuck, cause, remedy);
+    let bring_back = || Remedy::elsewhere("bring its pod back");
+    Some(match (&source.follower, source.pods.first()) {
+        _ if observed.spec.paused => stall(
+            "spec.paused is true in the middle of a cut-over",
+            Remedy::set("spec.paused", false),
+        ),
+        (Some((_, follower)), _) if follower.vote.phase == Phase::Aborted => stall(
+            &format!(
+                "the cut-over was aborted, and the fence stays until the StatefulSet {set} has a quorum again"
+            ),
+            Remedy::Inspect("statefulset", set.clone()),
+        ),
         (None, _) if source.source_replicas() > 0 => {
-            "the first member does not answer, and the source may be fenced. Bring its pod back. If that is \
-             impossible, run 'cairn migrate abort --force' against the source"
-                .to_owned()
+            let abort = Remedy::elsewhere("run 'cairn migrate abort --force' against the source");
+            stall(
+                "the first member does not answer, and the source may be fenced",
+                bring_back(),
+            )
+            .in_case("If that is impossible", abort)
         }
-        (None, _) => "the source is stopped, and the first member does not answer. Bring its pod back".to_owned(),
-        (Some(_), Some(pod)) => format!(
-            "the pod {} of the source does not end. If its node is off, delete it with --force",
-            pod.name_any()
+        (None, _) => stall(
+            "the source is stopped, and the first member does not answer",
+            bring_back(),
         ),
-        (Some((_, follower)), None) => format!(
-            "the StatefulSet {set} is stopped, and the first member does not start: {}",
-            follower.problem.as_deref().unwrap_or("an endpoint of the source still answers. Stop that member too")
-        ),
-    };
-    Some(ConditionReason::new(Reason::CutoverStuck, message))
+        (Some(_), Some(pod)) => {
+            let cause = format!("the pod {} of the source does not end", pod.name_any());
+            Stall::choice(
+                Reason::CutoverStuck,
+                cause,
+                "If its node is off",
+                Remedy::Delete(format!("pod {} --force", pod.name_any())),
+            )
+        }
+        (Some((_, follower)), None) => {
+            let cause =
+                format!("the StatefulSet {set} is stopped, and the first member does not start");
+            match &follower.problem {
+                Some(problem) => stall(
+                    &format!("{cause}: {problem}"),
+                    Remedy::elsewhere("mend what the error names"),
+                ),
+                None => stall(
+                    &format!("{cause}: an endpoint of the source still answers"),
+                    Remedy::elsewhere("stop that member too"),
+                ),
+            }
+        }
+    })
 }
 
 /// How to keep Helm from reverting a migration.

@@ -23,21 +23,25 @@ use succession::{Fence, Token, fork::follows_promoted_cluster};
 
 use crate::{
     facts::Facts,
-    message::{ConditionReason, Reason, normalize_message},
+    message::{Reason, normalize_message, remedy::Remedy, stall::Stall},
     names::{DEMOTE, REJOIN},
     sites::following::report_following,
     step::{
         EtcdStep, RecordStep, Step, VolumeStep,
         backup::BackupStep,
+        change::StatusChange,
         deferred::is_deferred,
         members::{new_record, record_as_standby},
         site::SiteStep,
         verdict::Verdict,
+        wait::Awaited,
     },
 };
 
 /// How often the progress in the status changes. Each write of the status causes another reconciliation.
 const PROGRESS_INTERVAL: SignedDuration = SignedDuration::from_secs(20);
+
+const ROLE: &str = "spec.replication.role";
 
 /// The member with the newest copy.
 fn newest_standby<'a>(facts: &Facts<'a>) -> Option<(i64, &'a SiteStatus)> {
@@ -184,43 +188,71 @@ pub(crate) fn adopt_promoted_cluster(facts: &Facts<'_>) -> Option<Verdict> {
     ))
 }
 
-/// Decides about the role of a site that is not the primary, or is to be demoted.
-pub(crate) fn keep_role(facts: &Facts<'_>, status: &mut EtcdClusterStatus) -> Option<Verdict> {
-    let spec = facts.observed.spec.replication.as_deref();
-    let verdict = match (facts.observed.site_role(), spec) {
-        (SiteRole::Primary, _) => return demote(facts, spec?, status),
-        (SiteRole::Fenced, _) => await_successor(facts, spec, status),
+/// Decides about the role of a site that is not the primary, or is to be demoted. While the role needs no step, later
+/// rules keep the members up.
+pub(crate) fn keep_site_role(facts: &Facts<'_>) -> Option<Verdict> {
+    let observed = facts.observed;
+    let spec = observed.spec.replication.as_deref();
+    let verdict = match (observed.site_role(), spec) {
+        (SiteRole::Primary, _) => return demote(facts, spec?),
+        (SiteRole::Fenced, _) => await_successor(facts, spec),
         (SiteRole::Superseded, _) => rejoin_or_return(facts, spec),
         (SiteRole::Standby, Some(spec)) if spec.role == DesiredRole::Primary => {
             promote(facts, spec)
         }
         (SiteRole::Standby, Some(_)) => report_following(facts),
         (SiteRole::Standby, None) => {
-            let message = "the members are a standby, and spec.replication is gone. Put it back";
-            return Some(Verdict::stalled(Reason::ReplicationRemoved, message));
+            let cause = "the members are a standby, and spec.replication is gone";
+            return Some(
+                Stall::new(
+                    Reason::ReplicationRemoved,
+                    cause,
+                    Remedy::correct("spec.replication"),
+                )
+                .into(),
+            );
         }
     };
-    status.operation = None;
-    Some(verdict)
+    let is_promoting = observed.sites.values().any(|site| site.is_promoting);
+    let passes = !verdict.changes_anything() && !is_promoting;
+    Some(Verdict {
+        passes,
+        ..verdict.with(StatusChange::Operation(None))
+    })
 }
 
 /// The problem of a primary whose demotion cannot begin. It does not keep the usual rules from deciding.
-pub(crate) fn demotion_problem(facts: &Facts<'_>) -> Option<ConditionReason> {
+pub(crate) fn demotion_problem(facts: &Facts<'_>) -> Option<Stall> {
     let spec = facts.observed.spec.replication.as_ref()?;
     if spec.role != DesiredRole::Standby || facts.observed.site_role() != SiteRole::Primary {
         return None;
     }
-    let message = "this cluster is a primary. To hand over to the other site, name it in spec.replication.successor. \
-                   To make a new standby, create a new EtcdCluster";
+    let unnamed = || {
+        let (cause, case) = (
+            "this cluster is a primary",
+            "To hand over to the other site",
+        );
+        Stall::choice(
+            Reason::SuccessorRequired,
+            cause,
+            case,
+            Remedy::elsewhere("name it in spec.replication.successor"),
+        )
+        .in_case(
+            "To make a new standby",
+            Remedy::elsewhere("create a new EtcdCluster"),
+        )
+        .in_case("Otherwise", Remedy::set(ROLE, "Primary"))
+    };
     match &spec.successor {
-        None => Some(ConditionReason::new(Reason::SuccessorRequired, message)),
+        None => Some(unnamed()),
         Some(successor) => find_outdated_demotion(facts, successor)
             .or_else(|| refusal(facts, SiteStep::DEMOTE, Reason::DemotionRefused)),
     }
 }
 
 /// After a forced promotion, Git may still have this site's last demotion. Its fence would wait for a site that is gone.
-fn find_outdated_demotion(facts: &Facts<'_>, successor: &str) -> Option<ConditionReason> {
+fn find_outdated_demotion(facts: &Facts<'_>, successor: &str) -> Option<Stall> {
     let (_, site) = facts.observed.active_site()?;
     let (own, earlier) = site.forks.split_last()?;
     let was_demoted = earlier
@@ -228,22 +260,27 @@ fn find_outdated_demotion(facts: &Facts<'_>, successor: &str) -> Option<Conditio
         .any(|fork| fork.site == successor && !fork.is_forced);
     let is_confirmed = facts.observed.annotations.get(DEMOTE) == Some(&site.cluster_id);
     (own.is_forced && (was_demoted || !site.obstacle.is_empty()) && !is_confirmed).then(|| {
-        let message = format!(
-            "this site was promoted by force, and the spec may be from before that. Set the role Primary. If site \
-             {successor} follows again and is to take over, add the annotation {DEMOTE}={}",
-            site.cluster_id
-        );
-        ConditionReason::new(Reason::DemotionRefused, message)
+        let cause = "this site was promoted by force, and the spec may be from before that";
+        let case = format!("If site {successor} follows again and is to take over");
+        Stall::new(Reason::DemotionRefused, cause, Remedy::set(ROLE, "Primary"))
+            .in_case(&case, Remedy::Annotate(DEMOTE, site.cluster_id.clone()))
     })
 }
 
 /// Why a step has failed the last time.
-fn refusal(facts: &Facts<'_>, step: &str, reason: Reason) -> Option<ConditionReason> {
+fn refusal(facts: &Facts<'_>, step: &str, reason: Reason) -> Option<Stall> {
     let failure = facts.observed.deferred.get(step)?;
-    Some(ConditionReason::new(
+    Some(refused_change(reason, &failure.message))
+}
+
+/// A member's refusal of a change of its role. Its error says what is in the way.
+fn refused_change(reason: Reason, error: &str) -> Stall {
+    Stall::new(
         reason,
-        normalize_message(&failure.message),
-    ))
+        normalize_message(error),
+        Remedy::elsewhere("mend what the error names"),
+    )
+    .or(Remedy::correct("spec.replication"))
 }
 
 /// The step that sends a request to a member. `None` while that request waits after a failure.
@@ -261,38 +298,33 @@ fn ask(facts: &Facts<'_>, number: i64, change: Change) -> Option<Step> {
 }
 
 /// Fences the primary once all its members can become a standby, and no operation would be cut short.
-fn demote(
-    facts: &Facts<'_>,
-    spec: &Replication,
-    status: &mut EtcdClusterStatus,
-) -> Option<Verdict> {
+fn demote(facts: &Facts<'_>, spec: &Replication) -> Option<Verdict> {
     let observed = facts.observed;
     let successor = spec
         .successor
         .as_ref()
         .filter(|_| spec.role == DesiredRole::Standby)?;
     let (number, _) = observed.active_site().filter(|_| observed.has_quorum())?;
-    if status.operation.is_some()
+    if facts.status.operation.is_some()
         || observed.sites.values().any(|site| site.site != spec.site)
         || find_outdated_demotion(facts, successor).is_some()
     {
         return None;
     }
     let step = ask(facts, number, Change::Fence(successor.clone()))?;
-    status.replication.get_or_insert_default().demoted_for = Some(successor.clone());
-    Some(Verdict::working(
-        step,
-        Reason::Demoting,
-        format!("stopping writes for site {successor}"),
-    ))
+
+    Some(
+        Verdict::working(
+            step,
+            Reason::Demoting,
+            format!("stopping writes for site {successor}"),
+        )
+        .with(StatusChange::DemotedFor(successor.clone())),
+    )
 }
 
-fn await_successor(
-    facts: &Facts<'_>,
-    spec: Option<&Replication>,
-    status: &EtcdClusterStatus,
-) -> Verdict {
-    let replication = status.replication.clone().unwrap_or_default();
+fn await_successor(facts: &Facts<'_>, spec: Option<&Replication>) -> Verdict {
+    let replication = facts.status.replication.clone().unwrap_or_default();
     let token = replication
         .token
         .and_then(|token| token.parse::<Token>().ok());
@@ -307,7 +339,7 @@ fn await_successor(
     if let Some(successor) = desired_successor.filter(is_fenced_for) {
         let message =
             format!("writes are stopped: promote site {successor} with status.replication.token");
-        return Verdict::working(Step::Wait, Reason::Demoted, message);
+        return Verdict::working(Step::Wait(Awaited::OtherSite), Reason::Demoted, message);
     }
     if replication
         .demoted_for
@@ -315,11 +347,14 @@ fn await_successor(
         .filter(is_fenced_for)
         .is_none()
     {
-        let message = "another site has fenced this cluster to take over. If it was not promoted, run 'cairn standby cancel'";
-        return Verdict {
-            step: Step::Wait,
-            ..Verdict::stalled(Reason::Fenced, message)
-        };
+        let cause = "another site has fenced this cluster to take over";
+        let cancel = Remedy::elsewhere("run 'cairn standby cancel'");
+        return Verdict::without_reason(Step::Wait(Awaited::OtherSite)).stalled_by(Stall::choice(
+            Reason::Fenced,
+            cause,
+            "If it was not promoted",
+            cancel,
+        ));
     }
 
     let member = facts.observed.active_site();
@@ -328,7 +363,7 @@ fn await_successor(
     Verdict {
         stalled: refusal(facts, SiteStep::CANCEL, Reason::Fenced),
         ..Verdict::working(
-            step.unwrap_or(Step::Wait),
+            step.unwrap_or(Step::Wait(Awaited::OtherSite)),
             Reason::Demoted,
             "cancelling the demotion",
         )
@@ -339,7 +374,7 @@ fn rejoin_or_return(facts: &Facts<'_>, spec: Option<&Replication>) -> Verdict {
     let observed = facts.observed;
     let Some((number, site, fork)) = superseded_member(facts) else {
         return Verdict::working(
-            Step::Wait,
+            Step::Wait(Awaited::OtherSite),
             Reason::MembersNotReady,
             "waiting for the members of a cluster that another site has replaced",
         );
@@ -368,7 +403,7 @@ fn rejoin_or_return(facts: &Facts<'_>, spec: Option<&Replication>) -> Verdict {
         return Verdict {
             stalled: refusal(facts, SiteStep::REJOIN, Reason::Superseded),
             ..Verdict::working(
-                step.unwrap_or(Step::Wait),
+                step.unwrap_or(Step::Wait(Awaited::OtherSite)),
                 Reason::Rejoining,
                 "the members copy the new primary, and then set their data aside",
             )
@@ -393,7 +428,7 @@ fn rejoin_or_return(facts: &Facts<'_>, spec: Option<&Replication>) -> Verdict {
         return Verdict {
             stalled: refusal(facts, SiteStep::PROMOTE, Reason::PromotionRefused),
             ..Verdict::working(
-                step.unwrap_or(Step::Wait),
+                step.unwrap_or(Step::Wait(Awaited::OtherSite)),
                 Reason::Promoting,
                 "the members prepare to serve their own data again",
             )
@@ -401,14 +436,17 @@ fn rejoin_or_return(facts: &Facts<'_>, spec: Option<&Replication>) -> Verdict {
     }
 
     let message = format!(
-        "site {} has replaced this cluster at revision {}, and lacks its later writes. Save them, and then run 'kubectl \
-         cairn rejoin'. If that site is gone, run 'kubectl cairn promote --abandon {}'",
-        fork.site, fork.revision, fork.cluster_id
+        "site {} has replaced this cluster at revision {}, and lacks its later writes",
+        fork.site, fork.revision
     );
-    Verdict {
-        step: next_step(None).unwrap_or(Step::Rest),
-        ..Verdict::stalled(Reason::Superseded, message)
-    }
+    let abandon = format!("run 'kubectl cairn promote --abandon {}'", fork.cluster_id);
+    let stall = Stall::new(
+        Reason::Superseded,
+        message,
+        Remedy::elsewhere("save them, and then run 'kubectl cairn rejoin'"),
+    )
+    .in_case("If that site is gone", Remedy::Elsewhere(abandon));
+    Verdict::without_reason(next_step(None).unwrap_or(Step::Rest)).stalled_by(stall)
 }
 
 /// Asks the member with the newest copy to lead the promotion.
@@ -416,7 +454,7 @@ fn promote(facts: &Facts<'_>, spec: &Replication) -> Verdict {
     let observed = facts.observed;
     let working = |step| Verdict::working(step, Reason::Promoting, "promoting the standby");
     let Some((number, site)) = newest_standby(facts) else {
-        return working(Step::Wait);
+        return working(Step::Wait(Awaited::OtherSite));
     };
     let is_promoting = observed.sites.values().any(|site| site.is_promoting);
 
@@ -430,14 +468,22 @@ fn promote(facts: &Facts<'_>, spec: &Replication) -> Verdict {
     let way = match (promotion.token, promotion.abandon_cluster) {
         (Some(token), None) if !is_earlier(&token) => Way::Token(token),
         (None, Some(cluster_id)) if cluster_id == site.cluster_id => Way::Abandon(cluster_id),
-        _ if is_promoting => return working(Step::Wait),
+        _ if is_promoting => return working(Step::Wait(Awaited::OtherSite)),
         _ => {
-            let message = format!(
-                "this is a standby of cluster {id}. To promote it, set spec.replication.promotion: the token of the \
-                 demoted primary, or abandonCluster: \"{id}\". Otherwise set the role Standby",
-                id = site.cluster_id
+            let id = &site.cluster_id;
+            let promotion = format!(
+                "set spec.replication.promotion: the token of the demoted primary, or abandonCluster: \"{id}\""
             );
-            return Verdict::stalled(Reason::PromotionRequired, message);
+            let cause = format!("this is a standby of cluster {id}");
+            let stall = Stall::choice(
+                Reason::PromotionRequired,
+                cause,
+                "To promote it",
+                Remedy::Elsewhere(promotion),
+            );
+            return stall
+                .in_case("Otherwise", Remedy::set(ROLE, "Standby"))
+                .into();
         }
     };
 
@@ -475,15 +521,10 @@ fn promote(facts: &Facts<'_>, spec: &Replication) -> Verdict {
     let mut sites = observed.sites.values();
     let late_failure = sites
         .find(|site| site.failed_promotion.as_ref() == Some(&request))
-        .map(|site| {
-            ConditionReason::new(
-                Reason::PromotionRefused,
-                normalize_message(&site.promotion_failure),
-            )
-        });
+        .map(|site| refused_change(Reason::PromotionRefused, &site.promotion_failure));
     let step = ask(facts, number, Change::Promote(request)).filter(|_| !is_promoting);
     Verdict {
         stalled: refusal(facts, SiteStep::PROMOTE, Reason::PromotionRefused).or(late_failure),
-        ..working(step.unwrap_or(Step::Wait))
+        ..working(step.unwrap_or(Step::Wait(Awaited::OtherSite)))
     }
 }

@@ -4,41 +4,29 @@ use crds::{
     EtcdClusterStatus,
     status::{OperationType, condition},
 };
-use jiff::SignedDuration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
 use crate::{
     access::pending_access,
-    backups::restore::is_restoring,
+    backups::{restore::is_restoring, status::backup_condition},
     certificates::{status::certificates_condition, tls::authentication_lockout},
     etcd::AlarmKind,
     facts::{
         Facts,
-        members::{are_all_ready, is_available, is_hibernated, no_quorum_message},
+        members::{are_all_ready, is_hibernated, is_out_of_sight, missing_answers},
         ownership::cluster_id_mismatches,
-        quorum,
+        proof::{Finding, Proof},
         sites::is_migrating,
     },
     message::{ConditionReason, Reason, truncate_message},
+    observed::member::ObservedMember,
     rollout::state::{UpdateState, update_state},
-    status::spread::spread_condition,
+    status::{no_effect::describe_settings, spread::spread_condition},
     step::verdict::Verdict,
 };
 
 /// The condition message of a hibernated cluster.
 const HIBERNATED: &str = "spec.hibernated is true: no member runs, and their volumes are kept";
-
-/// Like a migration, these take as long as the spec or the size of the data says. All other work has [`MAX_WAIT`].
-const UNTIMED_WORK: [Reason; 2] = [Reason::CanarySoaking, Reason::Defragmenting];
-
-const MAX_WAIT: SignedDuration = SignedDuration::from_hours(1);
-
-/// Whether a condition is true, and why.
-type ConditionState = (bool, ConditionReason);
-
-fn condition_state(is_true: bool, reason: Reason, message: impl Into<String>) -> ConditionState {
-    (is_true, ConditionReason::new(reason, message))
-}
 
 /// The operator's conditions, followed by those that others added.
 pub(crate) fn build_conditions(
@@ -47,17 +35,22 @@ pub(crate) fn build_conditions(
     status: &EtcdClusterStatus,
 ) -> Vec<Condition> {
     let observed = facts.observed;
+    let stalled = verdict
+        .stalled
+        .as_ref()
+        .map(|stall| stall.describe(observed));
     let update = update_state(facts);
     // An update that the spec holds back counts as settled.
     let is_update_held = matches!(update, UpdateState::Held(_));
-    let (is_updated, update_reason) = updated_condition(facts, update);
+    let updated = updated_condition(facts, update);
+    let is_updated = updated.truth() == Some(true);
     let pending_access_reason = pending_access(observed);
     // A defragmentation does not make the cluster unready, because members serve during it.
     let is_changing = status
         .operation
         .as_ref()
         .is_some_and(|operation| operation.r#type != OperationType::Defragment);
-    let is_settled = verdict.stalled.is_none()
+    let is_settled = stalled.is_none()
         && pending_access_reason.is_none()
         && !is_changing
         && !observed.deleting
@@ -66,53 +59,61 @@ pub(crate) fn build_conditions(
         && (is_updated || is_update_held);
 
     // The most important reason for which the cluster may not be ready.
-    let cause = verdict
-        .stalled
+    let cause = stalled
         .as_ref()
         .or(verdict.working.as_ref())
-        .or((!is_updated).then_some(&update_reason))
+        .or((!is_updated).then_some(&updated.cause))
         .or(pending_access_reason.as_ref());
     let work = work_in_progress(facts, verdict, status, cause);
-    let stalled = verdict
-        .stalled
-        .clone()
-        .or_else(|| name_conflict(facts))
-        .or_else(|| unusable_certificates(facts))
-        .or_else(|| overdue_work(facts, verdict, work.as_ref()?));
-    let is_hibernating = is_hibernated(facts) && verdict.stalled.is_none();
+    let is_hibernating = is_hibernated(facts) && stalled.is_none();
     let ready_summary = format!(
         "{} of {} members are ready",
         status.ready_replicas, observed.spec.replicas
     );
+    let objects = Proof::of_objects(facts);
+    // Members that the operator cannot see may be well.
+    let unless_unseen = |finding| {
+        if is_out_of_sight(facts) {
+            Finding::unknown(missing_answers(facts))
+        } else {
+            finding
+        }
+    };
 
     // In the order of `condition::ALL`.
-    let states = [
+    let findings = [
         if is_hibernating {
             // The condition Ready. Hibernation is the desired state, so tools that wait for it must not wait forever.
-            condition_state(true, Reason::Hibernated, HIBERNATED)
+            Finding::proved(facts, objects, Reason::Hibernated, HIBERNATED)
+        } else if is_settled && is_out_of_sight(facts) {
+            Finding::unknown(missing_answers(facts))
         } else {
             ready_condition(facts, status, is_settled, cause, &ready_summary)
         },
         reconciling_condition(facts, stalled.is_some(), work),
-        match stalled {
-            Some(reason) => (true, reason),
-            None => condition_state(false, Reason::NotStalled, "no action is needed"),
+        match &stalled {
+            Some(cause) => Finding::proved(facts, objects, cause.reason, &cause.message),
+            None => Finding::refuted(Reason::NotStalled, describe_not_stalled(facts)),
         },
         available_condition(facts, is_hibernating),
-        if are_all_ready(facts) {
-            condition_state(true, Reason::AllMembersReady, &ready_summary)
+        unless_unseen(if are_all_ready(facts) {
+            Finding::proved(
+                facts,
+                Proof::of_members(facts),
+                Reason::AllMembersReady,
+                &ready_summary,
+            )
         } else {
-            condition_state(
-                false,
+            Finding::refuted(
                 Reason::MembersNotReady,
                 describe_unready(facts, status, &ready_summary),
             )
-        },
+        }),
         cluster_id_condition(facts),
         alarms_condition(facts),
-        (is_updated, update_reason),
+        updated.clone(),
         certificates_condition(facts),
-        spread_condition(facts, status),
+        unless_unseen(spread_condition(facts, status)),
     ];
 
     let other_controllers_conditions = observed
@@ -122,76 +123,23 @@ pub(crate) fn build_conditions(
         .filter(|old| !condition::ALL.contains(&old.type_.as_str()));
     condition::ALL
         .iter()
-        .zip(states)
-        .map(|(name, state)| build_condition(facts, name, state, status.observed_generation))
+        .zip(findings)
+        .map(|(name, finding)| build_condition(facts, name, finding, status.observed_generation))
         .chain(other_controllers_conditions.cloned())
         .collect()
 }
 
-/// The last failure, if a foreign object had the name that the step needed.
-fn name_conflict(facts: &Facts<'_>) -> Option<ConditionReason> {
-    let failure = facts.observed.failure.as_ref()?;
-    (failure.reason == Reason::NameConflict)
-        .then(|| ConditionReason::new(Reason::NameConflict, &failure.message))
-}
-
-/// The status of a condition that has not changed for [`MAX_WAIT`].
-fn lasting_status<'a>(facts: &Facts<'a>, name: &str) -> Option<&'a str> {
-    let found = facts.observed.status.condition(name)?;
-    (facts
-        .observed
-        .now
-        .duration_since(found.last_transition_time.0)
-        > MAX_WAIT)
-        .then_some(found.status.as_str())
-}
-
-/// Secrets may be unusable for a moment, while one after the other is renewed.
-fn unusable_certificates(facts: &Facts<'_>) -> Option<ConditionReason> {
-    let has_problem = facts
-        .observed
-        .pki
-        .external
-        .values()
-        .any(|external| external.problem.is_some());
-    (has_problem && lasting_status(facts, condition::TLS_READY) == Some("False"))
-        .then(|| certificates_condition(facts).1)
-}
-
-/// One operation that takes too long, or other work during which no member has come or gone.
-fn overdue_work(
-    facts: &Facts<'_>,
-    verdict: &Verdict,
-    work: &ConditionReason,
-) -> Option<ConditionReason> {
-    let observed = facts.observed;
-    let status = &observed.status;
-    // Reconciling is false during a stall, so the stall keeps itself until the spec changes.
-    let is_reported = status.condition(condition::STALLED).is_some_and(|stalled| {
-        stalled.reason == Reason::NoProgress && stalled.observed_generation == observed.generation
-    });
-    let is_overdue = (is_reported || lasting_status(facts, condition::RECONCILING) == Some("True"))
-        && match &status.operation {
-            Some(operation) => observed.now.duration_since(operation.started_at.0) > MAX_WAIT,
-            None => lasting_status(facts, condition::ALL_MEMBERS_READY).is_some(),
-        };
-    // The bootstrap of a migrated cluster is as old as its copy.
-    let cut_over_at = status
-        .migration
-        .as_ref()
-        .and_then(|migration| migration.cutover.as_ref()?.paused_at.as_ref());
-    let is_untimed = is_migrating(status)
-        || cut_over_at.is_some_and(|time| observed.now.duration_since(time.0) < MAX_WAIT)
-        || verdict
-            .working
-            .iter()
-            .any(|work| UNTIMED_WORK.contains(&work.reason));
-    (is_overdue && !is_untimed).then(|| {
-        ConditionReason::new(
-            Reason::NoProgress,
-            format!("there was no progress for an hour: {}", work.message),
-        )
-    })
+/// What a user should still look at, although the operator can go on.
+fn describe_not_stalled(facts: &Facts<'_>) -> String {
+    let backups = "the members need no action; see the condition BackupHealthy";
+    let do_backups_fail =
+        backup_condition(facts).is_some_and(|backups| backups.truth() == Some(false));
+    match (do_backups_fail, describe_settings(facts.observed)) {
+        (true, Some(settings)) => format!("{backups}; {settings}"),
+        (true, None) => backups.to_owned(),
+        (false, Some(settings)) => settings,
+        (false, None) => "no action is needed".to_owned(),
+    }
 }
 
 fn ready_condition(
@@ -200,13 +148,18 @@ fn ready_condition(
     is_settled: bool,
     cause: Option<&ConditionReason>,
     ready_summary: &str,
-) -> ConditionState {
-    if is_settled && are_all_ready(facts) && is_available(facts) {
-        return condition_state(true, Reason::AllMembersReady, ready_summary);
+) -> Finding {
+    if is_settled
+        && are_all_ready(facts)
+        && let Some(write) = Proof::of_write(facts)
+    {
+        return Finding::proved(facts, write, Reason::AllMembersReady, ready_summary);
     }
     let Some(cause) = cause else {
-        return condition_state(
-            false,
+        if are_all_ready(facts) {
+            return Finding::from(available_condition(facts, false).cause);
+        }
+        return Finding::refuted(
             Reason::MembersNotReady,
             describe_unready(facts, status, ready_summary),
         );
@@ -231,7 +184,7 @@ fn ready_condition(
         .chain([cause.message.clone()])
         .chain(unscheduled)
         .collect();
-    condition_state(false, cause.reason, parts.join("; "))
+    Finding::refuted(cause.reason, parts.join("; "))
 }
 
 /// What the operator is busy with. A failed step and an overdue operation take precedence over the verdict.
@@ -263,58 +216,71 @@ fn reconciling_condition(
     facts: &Facts<'_>,
     is_stalled: bool,
     work: Option<ConditionReason>,
-) -> ConditionState {
+) -> Finding {
     match work {
-        Some(reason) if !is_stalled => (true, reason),
-        _ if facts.observed.spec.paused => condition_state(
-            false,
-            Reason::Paused,
-            "spec.paused is true: nothing is changed",
-        ),
-        _ if is_stalled => condition_state(false, Reason::Stalled, "see the condition Stalled"),
-        _ => condition_state(false, Reason::Settled, "no operation is in progress"),
+        Some(work) if !is_stalled => {
+            Finding::proved(facts, Proof::of_objects(facts), work.reason, work.message)
+        }
+        _ if facts.observed.spec.paused => {
+            Finding::refuted(Reason::Paused, "spec.paused is true: nothing is changed")
+        }
+        _ if is_stalled => Finding::refuted(Reason::Stalled, "see the condition Stalled"),
+        _ => Finding::refuted(Reason::Settled, "no operation is in progress"),
     }
 }
 
-fn available_condition(facts: &Facts<'_>, is_hibernating: bool) -> ConditionState {
-    if is_available(facts) {
-        condition_state(
-            true,
+/// The condition Available: a quorum has just committed a write, on the way that clients' writes take.
+fn available_condition(facts: &Facts<'_>, is_hibernating: bool) -> Finding {
+    let observed = facts.observed;
+    let members = || observed.members.values();
+    if let Some(write) = Proof::of_write(facts) {
+        Finding::proved(
+            facts,
+            write,
             Reason::QuorumAnswers,
-            "a quorum of the members is healthy",
+            "a quorum of the members commits writes",
         )
     } else if is_hibernating {
-        condition_state(false, Reason::Hibernated, HIBERNATED)
+        Finding::refuted(Reason::Hibernated, HIBERNATED)
+    } else if is_out_of_sight(facts) {
+        let lockout = authentication_lockout(facts).map(|stall| stall.describe(observed));
+        Finding::unknown(lockout.unwrap_or_else(|| missing_answers(facts)))
+    } else if !observed.has_quorum() {
+        missing_answers(facts).into()
+    } else if !observed.alarms.is_empty() {
+        alarms_condition(facts)
+    } else if members().any(|member| member.write == Some(Ok(()))) {
+        let message = "a quorum commits writes, but the client Service is missing, or leads to no ready member";
+        Finding::refuted(Reason::MembersNotReady, message)
+    } else if let Some(error) = members().find_map(ObservedMember::write_refusal) {
+        Finding::refuted(
+            Reason::WritesRefused,
+            format!("members refuse writes: {error}"),
+        )
     } else {
-        condition_state(false, Reason::NoQuorum, describe_unavailable(facts))
+        let message = "a quorum answers, but no member has committed a write in time";
+        Finding::unknown(ConditionReason::new(Reason::MembersNotReady, message))
     }
 }
 
-fn cluster_id_condition(facts: &Facts<'_>) -> ConditionState {
+fn cluster_id_condition(facts: &Facts<'_>) -> Finding {
     let mismatches = cluster_id_mismatches(facts);
     if !mismatches.is_empty() {
-        condition_state(false, Reason::ClusterIDMismatch, mismatches.join("; "))
+        Finding::refuted(Reason::ClusterIDMismatch, mismatches.join("; "))
     } else if facts.cluster_id.is_some() {
-        condition_state(
-            true,
+        Finding::proved(
+            facts,
+            Proof::of_objects(facts),
             Reason::OneCluster,
-            "all members report the same cluster ID",
+            "all PVCs, and all members that answer, have the same cluster ID",
         )
     } else {
-        condition_state(false, Reason::NotFounded, "the cluster is not created yet")
+        Finding::refuted(Reason::NotFounded, "the cluster is not created yet")
     }
 }
 
 /// The condition about alarms: true if none is active.
-fn alarms_condition(facts: &Facts<'_>) -> ConditionState {
-    if !facts.observed.has_quorum() {
-        let no_quorum_reason =
-            || ConditionReason::new(Reason::NoQuorum, describe_unavailable(facts));
-        return (
-            false,
-            authentication_lockout(facts).unwrap_or_else(no_quorum_reason),
-        );
-    }
+fn alarms_condition(facts: &Facts<'_>) -> Finding {
     // The name of the member with this etcd member ID, or the ID itself if the operator does not manage the member.
     let name_of = |id: u64| {
         let mut listed = facts.voters.iter().chain(&facts.learners);
@@ -334,22 +300,26 @@ fn alarms_condition(facts: &Facts<'_>) -> ConditionState {
     });
     let message = messages.collect::<Vec<String>>().join("; ");
     match facts.observed.alarms.first().map(|alarm| alarm.kind) {
-        None => (
-            true,
-            ConditionReason::new(Reason::NoAlarms, "no alarm is active"),
+        None => Finding::proved(
+            facts,
+            Proof::of_members(facts),
+            Reason::NoAlarms,
+            "no alarm is active",
         ),
-        Some(AlarmKind::NoSpace) => (false, ConditionReason::new(Reason::NoSpace, message)),
-        Some(AlarmKind::Corrupt) => (false, ConditionReason::new(Reason::Corrupt, message)),
+        Some(AlarmKind::NoSpace) => Finding::refuted(Reason::NoSpace, message),
+        Some(AlarmKind::Corrupt) => Finding::refuted(Reason::Corrupt, message),
     }
 }
 
 /// The condition about updates: true if all members run with the pod settings of the spec.
-fn updated_condition(facts: &Facts<'_>, state: UpdateState) -> ConditionState {
+fn updated_condition(facts: &Facts<'_>, state: UpdateState) -> Finding {
     let all_updated = "all members run with the current spec";
     match state {
-        UpdateState::Current => (
-            true,
-            ConditionReason::new(Reason::AllMembersUpdated, all_updated),
+        UpdateState::Current => Finding::proved(
+            facts,
+            Proof::of_objects(facts),
+            Reason::AllMembersUpdated,
+            all_updated,
         ),
         UpdateState::Pending => {
             let when = match facts.observed.maintenance.open {
@@ -360,32 +330,20 @@ fn updated_condition(facts: &Facts<'_>, state: UpdateState) -> ConditionState {
             let message = format!(
                 "{all_updated}. Pod settings of this operator version take effect with {when}"
             );
-            (true, ConditionReason::new(Reason::RestartPending, message))
+            Finding::proved(
+                facts,
+                Proof::of_objects(facts),
+                Reason::RestartPending,
+                message,
+            )
         }
-        UpdateState::Held(reason) | UpdateState::Halted(reason) | UpdateState::Waits(reason) => {
-            (false, reason)
-        }
+        UpdateState::Held(cause) | UpdateState::Waits(_, cause) => cause.into(),
+        UpdateState::Halted(stall) => stall.describe(facts.observed).into(),
         UpdateState::Next(number) => {
             let member = facts.observed.names.member(number);
             let message = format!("member {member} is updated next");
-            (false, ConditionReason::new(Reason::Updating, message))
+            Finding::refuted(Reason::Updating, message)
         }
-    }
-}
-
-fn describe_unavailable(facts: &Facts<'_>) -> String {
-    if facts.cluster_id.is_none() {
-        return "the cluster is not created yet".to_owned();
-    }
-    if facts.observed.has_quorum() {
-        format!(
-            "{} of {} voting members are healthy; a quorum is {}",
-            facts.healthy_voter_count(),
-            facts.voters.len(),
-            quorum(facts.voters.len())
-        )
-    } else {
-        no_quorum_message(facts)
     }
 }
 
@@ -411,10 +369,15 @@ fn describe_unready(facts: &Facts<'_>, status: &EtcdClusterStatus, ready_summary
 pub(crate) fn build_condition(
     facts: &Facts<'_>,
     name: &str,
-    (is_true, cause): ConditionState,
+    finding: Finding,
     observed_generation: Option<i64>,
 ) -> Condition {
-    let status = if is_true { "True" } else { "False" };
+    let status = match finding.truth() {
+        Some(true) => "True",
+        Some(false) => "False",
+        None => "Unknown",
+    };
+    let cause = finding.cause;
     let previous = facts.observed.status.condition(name);
     let since = previous
         .filter(|previous| previous.status == status)

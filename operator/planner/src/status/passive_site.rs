@@ -9,8 +9,12 @@ use crds::{
 use succession::text::find_problem;
 
 use crate::{
-    facts::{Facts, members::is_hibernated},
-    message::{ConditionReason, Reason, normalize_message, truncate_message},
+    facts::{
+        Facts,
+        members::is_hibernated,
+        proof::{Finding, Proof},
+    },
+    message::{Reason, normalize_message, truncate_message},
     status::{conditions::build_condition, endpoint_host},
     step::verdict::Verdict,
 };
@@ -32,11 +36,9 @@ pub(crate) fn correct_passive_site(
             (Reason::Fenced, "another site takes over or has taken over")
         }
     };
-    let mut states = vec![(
-        condition::AVAILABLE,
-        false,
-        ConditionReason::new(reason, message),
-    )];
+    let mut states = vec![(condition::AVAILABLE, Finding::refuted(reason, message))];
+    let proved =
+        |reason, message: &str| Finding::proved(facts, Proof::of_answers(facts), reason, message);
     if !matches!(
         status.phase,
         Some(Phase::Deleting | Phase::Paused | Phase::Hibernated)
@@ -55,48 +57,40 @@ pub(crate) fn correct_passive_site(
             "{} of {} members follow the primary",
             status.ready_replicas, observed.spec.replicas
         );
-        let are_all_ready = status.ready_replicas == observed.spec.replicas;
-        let readiness = if are_all_ready {
-            Reason::AllMembersReady
+        let readiness = if status.ready_replicas == observed.spec.replicas {
+            proved(Reason::AllMembersReady, &summary)
         } else {
-            Reason::MembersNotReady
+            Finding::refuted(Reason::MembersNotReady, summary)
         };
         states.extend([
-            (
-                condition::ALL_MEMBERS_READY,
-                are_all_ready,
-                ConditionReason::new(readiness, &summary),
-            ),
+            (condition::ALL_MEMBERS_READY, readiness),
             (
                 condition::CLUSTER_ID_CONSISTENT,
-                true,
-                ConditionReason::new(Reason::Standby, "a standby has no cluster ID"),
+                proved(Reason::Standby, "a standby has no cluster ID"),
             ),
             (
                 condition::ALARMS_CLEAR,
-                true,
-                ConditionReason::new(Reason::Standby, "a standby has no alarms of its own"),
+                proved(Reason::Standby, "a standby has no alarms of its own"),
             ),
         ]);
     }
     if !is_hibernated(facts) {
-        let cause = verdict.stalled.clone().or(verdict.working.clone());
-        let is_ready =
-            is_standby && cause.is_none() && status.ready_replicas == observed.spec.replicas;
-        let otherwise = if is_ready {
-            (Reason::Following, "all members follow the primary")
-        } else {
-            (reason, message)
+        let stalled = verdict
+            .stalled
+            .as_ref()
+            .map(|stall| stall.describe(observed));
+        let ready = match stalled.or(verdict.working.clone()) {
+            Some(cause) => cause.into(),
+            None if is_standby && status.ready_replicas == observed.spec.replicas => {
+                proved(Reason::Following, "all members follow the primary")
+            }
+            None => Finding::refuted(reason, message),
         };
-        states.push((
-            condition::READY,
-            is_ready,
-            cause.unwrap_or(ConditionReason::new(otherwise.0, otherwise.1)),
-        ));
+        states.push((condition::READY, ready));
     }
 
-    for (name, is_true, cause) in states {
-        let corrected = build_condition(facts, name, (is_true, cause), status.observed_generation);
+    for (name, finding) in states {
+        let corrected = build_condition(facts, name, finding, status.observed_generation);
         if let Some(condition) = status
             .conditions
             .iter_mut()

@@ -3,14 +3,15 @@
 use crds::{EtcdClusterStatus, status::MemberStatus};
 
 use crate::{
-    facts::{Facts, quorum},
-    message::{ConditionReason, Reason},
+    facts::{
+        Facts,
+        proof::{Finding, Proof},
+        quorum,
+    },
+    message::Reason,
 };
 
-pub(super) fn spread_condition(
-    facts: &Facts<'_>,
-    status: &EtcdClusterStatus,
-) -> (bool, ConditionReason) {
+pub(super) fn spread_condition(facts: &Facts<'_>, status: &EtcdClusterStatus) -> Finding {
     let mut numbers = facts.full_members();
     if numbers.is_empty() {
         numbers = facts.members_with_run_record();
@@ -23,7 +24,7 @@ pub(super) fn spread_condition(
     let mut members: Vec<&MemberStatus> = status.members.iter().filter(is_counted).collect();
     if members.len() <= quorum(members.len()) {
         let message = "with fewer than three members, the loss of any one costs the quorum";
-        return (false, ConditionReason::new(Reason::SingleMember, message));
+        return Finding::refuted(Reason::SingleMember, message);
     }
 
     let working = numbers
@@ -33,10 +34,7 @@ pub(super) fn spread_condition(
     let tolerated = working.saturating_sub(quorum(members.len()));
     if tolerated == 0 {
         let message = "so few members are healthy that the quorum can spare none";
-        return (
-            false,
-            ConditionReason::new(Reason::MembersNotReady, message),
-        );
+        return Finding::refuted(Reason::MembersNotReady, message);
     }
     members.retain(|member| {
         facts
@@ -68,12 +66,12 @@ pub(super) fn spread_condition(
         let message = format!(
             "the node {crowded}. Provide another node, and replace one of them with 'kubectl cairn replace'"
         );
-        return (false, ConditionReason::new(Reason::SharedNode, message));
+        return Finding::refuted(Reason::SharedNode, message);
     }
     if let Some(crowded) = find_crowded(|member| member.zone.as_deref()) {
         let message =
             format!("the zone {crowded}. To survive that, members need nodes in three zones");
-        return (false, ConditionReason::new(Reason::SharedZone, message));
+        return Finding::refuted(Reason::SharedZone, message);
     }
 
     let are_zones_known = members
@@ -84,5 +82,5 @@ pub(super) fn spread_condition(
     } else {
         "the members are spread so that a quorum outlasts any one node; their zones are not known"
     };
-    (true, ConditionReason::new(Reason::Spread, message))
+    Finding::proved(facts, Proof::of_answers(facts), Reason::Spread, message)
 }

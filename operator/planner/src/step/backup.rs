@@ -34,6 +34,8 @@ pub enum BackupStep {
     CreateArchiveVolume,
     /// Expand the PVC of the archive.
     ExpandArchiveVolume(ObjectVersion),
+    /// Delete the PVC of the archive while it is Pending, because the spec asks for another one.
+    DeleteArchiveVolume(ObjectVersion),
     /// Create or update the NetworkPolicy of the archiver and the tasks.
     WritePolicy,
     /// Delete that NetworkPolicy.
@@ -96,6 +98,7 @@ impl BackupStep {
         match self {
             Self::CreateArchiveVolume => "CreateArchiveVolume",
             Self::ExpandArchiveVolume(_) => "ExpandArchiveVolume",
+            Self::DeleteArchiveVolume(_) => "DeleteArchiveVolume",
             Self::WritePolicy => "WriteBackupPolicy",
             Self::DeletePolicy(_) => "DeleteBackupPolicy",
             Self::WriteArchiver => "WriteArchiver",

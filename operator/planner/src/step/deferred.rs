@@ -3,8 +3,8 @@
 
 use crate::{
     facts::Facts,
-    message::{ConditionReason, Reason},
-    step::{SetStep, SharedStep, Step, VolumeStep, WalStep, verdict::Verdict},
+    message::{Reason, remedy::Remedy, stall::Stall},
+    step::{SetStep, SharedStep, Step, VolumeStep, WalStep, verdict::Verdict, wait::Awaited},
 };
 
 /// The first of these steps that is not deferred.
@@ -30,35 +30,32 @@ pub(crate) fn failure_count(facts: &Facts<'_>, step: &Step) -> usize {
 }
 
 /// Reports a step that is refused until a user acts. It stays reported during retries.
-pub(crate) fn report_refusal(facts: &Facts<'_>, step: &Step) -> Option<ConditionReason> {
+pub(crate) fn report_refusal(facts: &Facts<'_>, step: &Step) -> Option<Stall> {
     let deferred = facts.observed.deferred.get(step.key().as_ref())?;
-    let remedy = match step {
+    let part_of_spec = match step {
         // The cluster is ready even if backups fail. The condition BackupHealthy reports the refusal.
         Step::Backup(_) => return None,
-        Step::Shared(SharedStep::CreateNetworkPolicy)
-        | Step::Shared(SharedStep::ApplyNetworkPolicy) => "Correct spec.networkPolicy",
-        Step::Shared(SharedStep::CreateClientService)
-        | Step::Shared(SharedStep::ApplyClientService) => {
-            "Correct spec.services.client, or revert manual changes to the Service"
+        Step::Shared(SharedStep::CreateNetworkPolicy | SharedStep::ApplyNetworkPolicy) => {
+            Some("spec.networkPolicy")
         }
-        Step::Relabel(_) => "Correct spec.commonLabels and spec.commonAnnotations",
-        Step::Shared(SharedStep::ApplyPeerService) => "Revert manual changes to the Service",
-        Step::Volume(VolumeStep::GrowVolume { .. }) => {
-            "Allow volume expansion in the StorageClass, or revert spec.storage.size"
+        Step::Shared(SharedStep::CreateClientService | SharedStep::ApplyClientService) => {
+            Some("spec.services.client")
         }
-        Step::Wal(_, WalStep::Grow(_)) => {
-            "Allow volume expansion in the StorageClass, or revert spec.storage.wal.size"
-        }
-        Step::Set(SetStep::CreateSet(_)) | Step::Set(SetStep::ReplaceSet { .. }) => {
-            "Correct spec.pod, or grant the operator's service account this permission"
-        }
-        _ => "Grant the operator's service account this permission",
+        Step::Relabel(_) => Some("spec.commonLabels and spec.commonAnnotations"),
+        Step::Volume(VolumeStep::GrowVolume { .. }) => Some("spec.storage.size"),
+        Step::Wal(_, WalStep::Grow(_)) => Some("spec.storage.wal.size"),
+        Step::Set(SetStep::CreateSet(_) | SetStep::ReplaceSet { .. }) => Some("spec.pod"),
+        _ => None,
     };
-    let message = format!(
-        "{}. {remedy}. Everything else continues, and this is retried every few minutes",
-        deferred.message
-    );
-    Some(ConditionReason::new(deferred.refused?, message))
+    if deferred.refused == Some(Reason::NameConflict) {
+        return Some(taken_name(&deferred.message));
+    }
+    let stall = Stall::new(deferred.refused?, &deferred.message, Remedy::Permit);
+    let stall = match part_of_spec {
+        Some(part) => stall.in_case("If the spec is the cause", Remedy::correct(part)),
+        None => stall,
+    };
+    Some(stall.note("Everything else continues, and this is retried every few minutes"))
 }
 
 /// The verdict that reports a deferred step.
@@ -67,11 +64,26 @@ pub(crate) fn report_deferred(facts: &Facts<'_>, step: &Step) -> Option<Verdict>
         return None;
     }
     Some(match report_refusal(facts, step) {
-        Some(cause) => Verdict::stalled(cause.reason, cause.message),
+        Some(stall) => stall.into(),
         None => {
             let message = &facts.observed.deferred.get(step.key().as_ref())?.message;
             let message = format!("{message}; retrying soon");
-            Verdict::working(Step::Wait, Reason::RequestFailed, message)
+            Verdict::wait(Awaited::of(step)?, Reason::RequestFailed, message)
         }
     })
+}
+
+/// The last failure, if a foreign object had the name that the step needed.
+pub(crate) fn name_conflict(facts: &Facts<'_>) -> Option<Stall> {
+    let failure = facts.observed.failure.as_ref()?;
+    (failure.reason == Reason::NameConflict).then(|| taken_name(&failure.message))
+}
+
+fn taken_name(cause: &str) -> Stall {
+    Stall::new(
+        Reason::NameConflict,
+        cause,
+        Remedy::elsewhere("delete that object"),
+    )
+    .or(Remedy::Rename)
 }

@@ -8,17 +8,21 @@ use crate::{
     step::{
         EtcdStep, Step,
         deferred::{failure_count, is_deferred},
+        wait::Awaited,
     },
 };
 
 /// Transfers leadership away from a member before it stops. Without that, the others would wait for an election
 /// timeout.
-pub(crate) fn transfer_leadership(
-    facts: &Facts<'_>,
-    number: i64,
-    member: &ObservedMember,
-) -> Option<Step> {
+fn transfer_leadership(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> Option<Step> {
     transfer_to_best(facts, number, member, transferees(facts, number))
+}
+
+/// The transfer, or the wait for it, if the member leads others. A leader that refuses writes refuses a transfer too. It
+/// hands over by itself when it stops.
+pub(crate) fn step_down(facts: &Facts<'_>, number: i64, member: &ObservedMember) -> Option<Step> {
+    (facts.is_leader(number) && facts.voters.len() > 1 && member.write_refusal().is_none())
+        .then(|| transfer_leadership(facts, number, member).unwrap_or(Step::Wait(Awaited::Leader)))
 }
 
 /// Transfers leadership to the best candidate, and to the next one after each failed attempt. An attempt blocks all
@@ -30,8 +34,13 @@ pub(crate) fn transfer_to_best(
     candidates: impl Iterator<Item = (i64, u64)>,
 ) -> Option<Step> {
     let mut candidates: Vec<(i64, u64)> = candidates.collect();
-    candidates
-        .sort_by_key(|(other, _)| (is_cordoned(facts, *other), transferee_rank(facts, *other)));
+    candidates.sort_by_key(|(other, _)| {
+        (
+            facts.lacks_space(*other),
+            is_cordoned(facts, *other),
+            transferee_rank(facts, *other),
+        )
+    });
     let leader = observed_member.pod.as_ref()?.ip.as_ref()?;
     let transfer = |(_, to): &(i64, u64)| {
         Step::Etcd(EtcdStep::MoveLeader {

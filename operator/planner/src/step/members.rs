@@ -5,7 +5,7 @@ use contract::{Action, Record};
 use crate::{
     facts::{Facts, members::live_stateful_set},
     observed::member::{ObservedMember, Volume, Wal},
-    step::{PodStep, RecordStep, SetStep, Step, WalStep},
+    step::{PodStep, RecordStep, SetStep, Step, WalStep, wait::Awaited},
 };
 
 /// Builds a bootstrap record. Its ID depends only on the action, the member and the pod, so repeating a write whose
@@ -98,7 +98,7 @@ fn scale_set(member: i64, observed_member: &ObservedMember, stopped: bool) -> Op
 }
 
 /// The step that is due before a pod can first mount a new member's volumes, if any.
-pub(crate) fn create_wal_volume(member: i64, data: &Volume) -> Option<Step> {
+pub(crate) fn create_wal_volume(facts: &Facts<'_>, member: i64, data: &Volume) -> Option<Step> {
     match data.wal.as_ref()? {
         Wal::Missing if !data.deleting => Some(Step::Wal(
             member,
@@ -106,6 +106,9 @@ pub(crate) fn create_wal_volume(member: i64, data: &Volume) -> Option<Step> {
         )),
         Wal::Present(wal) if !wal.deleting => None,
         // An old PVC must be gone first, because the new one needs the same name.
-        Wal::Missing | Wal::Stale | Wal::Present(_) => Some(Step::Wait),
+        Wal::Missing | Wal::Stale | Wal::Present(_) => Some(Step::Wait(Awaited::Removal(
+            "pvc",
+            facts.observed.names.wal_volume(member),
+        ))),
     }
 }

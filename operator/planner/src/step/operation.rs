@@ -1,9 +1,6 @@
 //! Begins an operation: a sequence of steps of which only one runs at a time, and which `status.operation` shows.
 
-use crds::{
-    EtcdClusterStatus,
-    status::{Operation, OperationType},
-};
+use crds::status::{Operation, OperationType};
 use jiff::SignedDuration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
@@ -38,11 +35,4 @@ pub(crate) fn new_operation(
         deadline: Time(saturating_add(observed.now, OVERDUE_AFTER.unsigned_abs())),
         learner_since: None,
     }
-}
-
-/// Makes this the operation in progress. The status write that begins it also reserves its member numbers.
-pub(crate) fn begin_operation(status: &mut EtcdClusterStatus, operation: &Operation) {
-    let highest = operation.members().max().unwrap_or_default();
-    status.next_member = status.next_member.max(highest.saturating_add(1));
-    status.operation = Some(operation.clone());
 }

@@ -7,9 +7,9 @@ use crds::quantity;
 use crate::{
     facts::{
         Facts,
-        volumes::{MemberPvc, min_volume_bytes},
+        volumes::{MemberPvc, is_larger_volume_due, min_volume_bytes},
     },
-    message::{ConditionReason, Reason},
+    message::{Reason, remedy::Remedy, stall::Stall},
     observed::member::Volume,
     step::{Step, VolumeStep, WalStep, deferred::first_not_deferred, verdict::Verdict},
     time::saturating_add,
@@ -52,7 +52,7 @@ pub(crate) fn grow_volumes(facts: &Facts<'_>) -> Option<Verdict> {
 
 /// Reports a volume that is still smaller than its PVC requests. The API server accepts an expansion even if no driver
 /// performs it.
-pub(crate) fn stalled_resize(facts: &Facts<'_>) -> Option<ConditionReason> {
+pub(crate) fn stalled_resize(facts: &Facts<'_>) -> Option<Stall> {
     let members = facts.observed.members.iter();
     let volumes = members.filter_map(|(number, member)| Some((*number, member.volume.as_ref()?)));
     let mut pvcs = volumes.flat_map(|(number, volume)| MemberPvc::of_member(facts, number, volume));
@@ -70,28 +70,37 @@ pub(crate) fn stalled_resize(facts: &Facts<'_>) -> Option<ConditionReason> {
     } = pvcs.find(|pvc| is_stalled(pvc.volume))?;
     let cause = volume.resizing.as_deref();
     let message = format!(
-        "the resize of PVC {pvc} to {} stalled; its volume still has {}: {}. See 'kubectl -n {} describe pvc \
-         {pvc}'",
+        "the resize of PVC {pvc} to {} stalled; its volume still has {}: {}",
         quantity::format_rounded(volume.requested_bytes),
         quantity::format_rounded(volume.capacity?),
         cause.unwrap_or("no reason is reported"),
-        facts.observed.names.namespace,
     );
-    Some(ConditionReason::new(Reason::DiskNotGrown, message))
+    Some(Stall::new(
+        Reason::DiskNotGrown,
+        message,
+        Remedy::Inspect("pvc", pvc),
+    ))
 }
 
-/// Reports a member whose volume has too little free space for the snapshot that it would need after falling behind.
-pub(crate) fn snapshot_does_not_fit(facts: &Facts<'_>) -> Option<ConditionReason> {
-    let (number, room) = facts.voter_numbers().find_map(|voter| {
-        let room = facts.status_of(voter)?.snapshot_room?;
-        (room.free < room.needed).then_some((voter, room))
-    })?;
-    let message = format!(
-        "the volume of {} has less free space than the {} that a snapshot of another member needs, so the member could \
-         not catch up after an outage. Set spec.storage.size to at least {}",
-        facts.observed.names.member(number),
-        quantity::format_rounded(room.needed),
-        quantity::format_rounded(min_volume_bytes(facts)),
-    );
-    Some(ConditionReason::new(Reason::SnapshotDoesNotFit, message))
+/// Reports a member whose volume is nearly full, or has too little free space for the snapshot that it would need after
+/// falling behind. Nothing is left to do for a user whose spec already has a larger size.
+pub(crate) fn lack_of_space(facts: &Facts<'_>) -> Option<Stall> {
+    let mut voters = facts
+        .voter_numbers()
+        .filter(|voter| !is_larger_volume_due(facts, *voter));
+    voters.find_map(|voter| {
+        let member = facts.observed.names.member(voter);
+        let larger_size = Remedy::Increase("spec.storage.size");
+        if facts.lacks_space(voter) {
+            return Some(Stall::new(Reason::NoSpace, format!("the volume of {member} is nearly full"), larger_size));
+        }
+        let room = facts.status_of(voter)?.snapshot_room.filter(|room| room.free < room.needed)?;
+        let cause = format!(
+            "the volume of {member} has less free space than the {} that a snapshot of another member needs, so the \
+             member could not catch up after an outage. A volume needs at least {}",
+            quantity::format_rounded(room.needed),
+            quantity::format_rounded(min_volume_bytes(facts)),
+        );
+        Some(Stall::new(Reason::SnapshotDoesNotFit, cause, larger_size))
+    })
 }

@@ -7,9 +7,15 @@ use crds::{
 };
 
 use crate::{
-    facts::{Facts, ownership::conflicting_objects, volumes::needed_deleted_volumes},
-    message::{ConditionReason, Reason},
+    facts::{
+        Facts,
+        members::{is_available, is_out_of_sight},
+        ownership::conflicting_objects,
+        volumes::needed_deleted_volumes,
+    },
+    message::{Reason, remedy::Remedy, stall::Stall},
     observed::member::{RETIRED_BY_RESTORE, Volume},
+    safety::allows,
     step::{Step, VolumeStep, deferred::first_not_deferred, verdict::Verdict},
     time::saturating_add,
 };
@@ -27,6 +33,7 @@ pub(crate) fn expired_volume_steps(facts: &Facts<'_>) -> impl Iterator<Item = St
             volume: volume.preconditions.clone(),
         })
     })
+    .filter(|step| allows(facts, step))
 }
 
 /// Deletes retired PVCs.
@@ -58,28 +65,46 @@ fn is_retention_over(facts: &Facts<'_>, volume: &Volume) -> bool {
 }
 
 /// Reports that a majority depends on deleted volumes, which exist only as long as their pods do.
-pub(crate) fn terminating_volumes(facts: &Facts<'_>) -> Option<ConditionReason> {
+pub(crate) fn terminating_volumes(facts: &Facts<'_>) -> Option<Stall> {
     let observed = facts.observed;
     let terminating = needed_deleted_volumes(facts);
     if terminating.is_empty() {
         return None;
     }
 
-    let rescue = if matches!(
-        observed.site_role(),
-        SiteRole::Fenced | SiteRole::Superseded
-    ) || conflicting_objects(facts).next().is_some()
-    {
-        "The operator cannot move the data now: set the reclaim policy of their PersistentVolumes to Retain"
-    } else if observed.spec.paused || observed.spec.repair.mode == RepairMode::Manual {
-        "To move the data to new volumes, set spec.repair.mode to Auto and spec.paused to false"
-    } else {
-        "The operator moves the data to new volumes"
-    };
-    let message = format!(
-        "the PVCs of {} are being deleted, and their data ends with their pods. Restart no pod or node, and stop whatever \
-         deletes PVCs. {rescue}",
+    let cause = format!(
+        "the PVCs of {} are being deleted, and their data ends with their pods",
         facts.names_of(terminating)
     );
-    Some(ConditionReason::new(Reason::VolumesTerminating, message))
+    let caution = Remedy::elsewhere("restart no pod or node, and stop whatever deletes PVCs");
+    let stall = Stall::new(Reason::VolumesTerminating, cause, caution);
+    let to_move = "To move the data to new volumes";
+    let is_passive = matches!(
+        observed.site_role(),
+        SiteRole::Fenced | SiteRole::Superseded
+    );
+    Some(
+        if is_passive || conflicting_objects(facts).next().is_some() {
+            let retain =
+                Remedy::elsewhere("set the reclaim policy of their PersistentVolumes to Retain");
+            stall.in_case("Because the operator cannot move the data now", retain)
+        } else if observed.site_role() == SiteRole::Primary
+            && !is_available(facts)
+            && !is_out_of_sight(facts)
+        {
+            // A recovery restarts its member, which would end the volume.
+            let keep = "set the reclaim policy of their PersistentVolumes to Retain, and create the PVCs again on them \
+                    (documentation: 'Recover from a lost quorum', 'Keep a deleted PVC')";
+            stall.in_case(
+                "Because the operator cannot move the data without a quorum",
+                Remedy::elsewhere(keep),
+            )
+        } else if observed.spec.paused {
+            stall.in_case(to_move, Remedy::set("spec.paused", false))
+        } else if observed.spec.repair.mode == RepairMode::Manual {
+            stall.in_case(to_move, Remedy::set("spec.repair.mode", "Auto"))
+        } else {
+            stall.note("The operator moves the data to new volumes")
+        },
+    )
 }

@@ -251,7 +251,7 @@ pub fn settled_pki(observed: &Observed) -> Pki {
 }
 
 /// Lets the pods of these members present the certificates that they should have.
-fn mark_certificates_loaded<'a>(pki: &mut Pki, members: impl Iterator<Item = &'a i64>) {
+pub fn mark_certificates_loaded<'a>(pki: &mut Pki, members: impl Iterator<Item = &'a i64>) {
     for number in members {
         let presented = pki.expected_certificates(*number);
         let fingerprint = presented.as_ref().map(PresentedCertificates::to_string);
@@ -265,7 +265,7 @@ fn mark_certificates_loaded<'a>(pki: &mut Pki, members: impl Iterator<Item = &'a
 }
 
 /// Gives the cluster TLS, with all its pods, pod templates and PVCs.
-fn use_tls(observed: &mut Observed) {
+pub fn use_tls(observed: &mut Observed) {
     observed.names.uses_tls = true;
     let tls_mode = observed.names.tls_mode();
     observed.template.tls_mode = tls_mode;

@@ -91,6 +91,7 @@ fn healthy_voter(
             db_quota: 2 * GIB,
             ..StatusReport::default()
         })),
+        write: Some(Ok(())),
         pod_missing_since: None,
     }
 }

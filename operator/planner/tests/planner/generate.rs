@@ -283,6 +283,7 @@ fn inconsistent_member(random: &mut RandomBytes, number: i64) -> ObservedMember 
             stopped: random.rarely(),
             fully_stopped: false,
             deleting: random.one_in(8),
+            ..ObservedStatefulSet::default()
         }),
         volume: random.maybe(|random| Volume {
             moved_from: None,
@@ -298,6 +299,7 @@ fn inconsistent_member(random: &mut RandomBytes, number: i64) -> ObservedMember 
             class: random.maybe(|_| "standard".to_owned()),
             spec_class: None,
             pending: random.rarely(),
+            awaits_pod: false,
             tls_mode: None,
             deleting: random.one_in(8),
             lost: random.rarely(),
@@ -320,6 +322,8 @@ fn inconsistent_member(random: &mut RandomBytes, number: i64) -> ObservedMember 
             ready: random.coin_flip(),
             readiness_changed_at: random.maybe(|random| minutes_ago(random.below(10).into())),
             was_ready_before_node_loss: false,
+            needs: String::new(),
+            has_required_anti_affinity: false,
             template: template_of(random.pick(&[CURRENT_SPEC, OLDER_OPERATOR, OLDER_SPEC])),
             template_updated_at: random.maybe(|random| minutes_ago(random.below(10).into())),
             deleting: random.one_in(8),
@@ -338,6 +342,7 @@ fn inconsistent_member(random: &mut RandomBytes, number: i64) -> ObservedMember 
             sandbox_not_ready_since: None,
         }),
         response: random.maybe(random_response),
+        write: None,
         pod_missing_since: None,
     }
 }
@@ -547,6 +552,8 @@ fn unbiased_state(random: &mut RandomBytes) -> Observed {
         }),
         deferred: random_deferred_steps(random),
         last_seen: None,
+        waits: None,
+        does_service_select_members: true,
         relabel: None,
         is_auth_enabled: Some(false),
     }
@@ -742,6 +749,7 @@ fn bias_to_healthy_scale_out(random: &mut RandomBytes, observed: &mut Observed) 
             ..StatusReport::default()
         };
         member.response = Some(Ok(report));
+        member.write = Some(Ok(()));
     }
     observed.spec.replicas = 5;
     observed.alarms.clear();
@@ -903,6 +911,7 @@ pub fn make_members_healthy(random: &mut RandomBytes, observed: &mut Observed) {
         pod.template = template_of(random.pick(&[CURRENT_SPEC, OLDER_OPERATOR, OLDER_SPEC]));
 
         let id = etcd_id_of(*number);
+        member.write = Some(Ok(()));
         member.response = Some(Ok(StatusReport {
             cluster_id: OWN_CLUSTER_ID,
             member_id: id,

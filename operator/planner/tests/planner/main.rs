@@ -6,9 +6,11 @@
 mod access;
 mod backups;
 mod certificates;
+mod defaults;
 mod defrag;
 mod generate;
 mod invariants;
+mod laws;
 mod migration;
 mod recover;
 mod rules;
@@ -214,7 +216,7 @@ fn update_skips_pods_on_unreachable_nodes() {
             is_reachable,
             "{step:?}"
         );
-        let is_idle = matches!(step, Step::Wait | Step::Rest);
+        let is_idle = matches!(step, Step::Wait(_) | Step::Rest);
         assert!(is_reachable || is_idle, "{step:?}");
     }
 }

@@ -24,14 +24,16 @@ use planner::{
     observed::{
         DeferredStep, Foreign, Observed, ObservedNode,
         backups::{Progress, StagedMember, Task},
-        member::{ObservedMember, ObservedStatefulSet, Volume},
+        member::{Drift, ObservedMember, ObservedStatefulSet, Volume},
         pod::{DATA_LOST, DISK_FAILED, ObservedPod},
     },
     plan::{
         plan,
         rules::{AT_REST, RULES},
     },
-    step::{EtcdStep, Step, backup::BackupStep, verdict::Verdict},
+    step::{
+        EtcdStep, Step, backup::BackupStep, change::StatusChange, verdict::Verdict, wait::Awaited,
+    },
     versions::Release,
 };
 use serde_json::{from_value, json};
@@ -76,6 +78,18 @@ const fn step(name: &'static str) -> Decision {
         step: Some(name),
         ..NO_DECISION
     }
+}
+
+/// The rule removes the operation from the status, and leaves the step to the later rules.
+const NO_OPERATION: Decision = step("no operation");
+
+/// The rule puts an operation into the status, and leaves the step to the later rules.
+const fn begins(operation: OperationType) -> Decision {
+    step(match operation {
+        OperationType::Replace => "a replacement",
+        OperationType::Abandon => "an abandonment",
+        _ => "another operation",
+    })
 }
 
 impl Decision {
@@ -332,7 +346,7 @@ fn set_archive_check(
         .iter()
         .find(|rule| rule.name == "CheckOwnArchive")
         .unwrap()
-        .decide(&Facts::of(observed), &mut observed.status.clone());
+        .decide(&Facts::of(observed));
     let Step::Backup(step) = verdict.unwrap().step else {
         panic!("no step for backups");
     };
@@ -721,12 +735,26 @@ const TABLES: &[TruthTable] = &[
                 sites::request_demotion,
                 step("DemoteSite").reconciling("Demoting"),
             ),
-            (sites::make_standby, step("Rest")),
+            (sites::make_standby, NO_OPERATION),
             (
                 sites::request_promotion,
                 step("PromoteSite").reconciling("Promoting"),
             ),
             (sites::make_superseded, step("Rest").stalled("Superseded")),
+        ],
+    },
+    TruthTable {
+        rule: "RevertStatefulSets",
+        rows: &[
+            (no_change, NO_DECISION),
+            (
+                |observed| statefulset_mut(observed, FOLLOWER).drift = Drift::Unrecorded,
+                step("NoteSet"),
+            ),
+            (
+                |observed| statefulset_mut(observed, FOLLOWER).drift = Drift::Edited(None),
+                step("RevertSet").reconciling("Arranging"),
+            ),
         ],
     },
     TruthTable {
@@ -771,6 +799,19 @@ const TABLES: &[TruthTable] = &[
                     statefulset_mut(observed, FOLLOWER).serving = false;
                 },
                 NO_DECISION,
+            ),
+        ],
+    },
+    TruthTable {
+        rule: "StopOrStartStandby",
+        rows: &[
+            (sites::make_standby, NO_DECISION),
+            (
+                |observed| {
+                    sites::make_standby(observed);
+                    observed.spec.hibernated = true;
+                },
+                step("ScaleSet").reconciling("Stopping"),
             ),
         ],
     },
@@ -997,6 +1038,40 @@ const TABLES: &[TruthTable] = &[
             (
                 |observed| observed.spec.storage.size.0 = "16Gi".into(),
                 NO_DECISION,
+            ),
+        ],
+    },
+    TruthTable {
+        rule: "RefuseStandbyVersion",
+        rows: &[
+            (sites::make_standby, NO_DECISION),
+            (
+                |observed| {
+                    sites::make_standby(observed);
+                    observed.spec.version = Some("9.0.0".into());
+                },
+                step("Rest").stalled("VersionRefused"),
+            ),
+        ],
+    },
+    TruthTable {
+        rule: "ArrangeStandby",
+        rows: &[
+            (sites::make_standby, NO_DECISION),
+            (
+                |observed| {
+                    sites::make_standby(observed);
+                    observed.spec.replicas = 5;
+                },
+                step("Hold").reconciling("Arranging"),
+            ),
+            // A hibernated standby gets no member, and holds up the later rules.
+            (
+                |observed| {
+                    sites::make_standby(observed);
+                    (observed.spec.replicas, observed.spec.hibernated) = (5, true);
+                },
+                step("Rest"),
             ),
         ],
     },
@@ -1257,6 +1332,63 @@ const TABLES: &[TruthTable] = &[
         ],
     },
     TruthTable {
+        rule: "ReplaceStandbyMember",
+        rows: &[
+            (sites::make_standby, NO_DECISION),
+            (
+                |observed| {
+                    sites::make_standby(observed);
+                    observed.members_to_replace.insert(FOLLOWER);
+                },
+                step("RetireVolume").reconciling("Replacing"),
+            ),
+            // The only copy stays until another member has one.
+            (
+                |observed| {
+                    sites::make_standby(observed);
+                    observed.members_to_replace.insert(FOLLOWER);
+                    observed.sites.retain(|number, _| *number == FOLLOWER);
+                },
+                step("Hold").reconciling("Replacing"),
+            ),
+        ],
+    },
+    TruthTable {
+        rule: "ScaleInStandby",
+        rows: &[
+            (sites::make_standby, NO_DECISION),
+            (
+                |observed| {
+                    sites::make_standby(observed);
+                    observed.spec.replicas = 1;
+                },
+                step("RetireVolume").reconciling("Arranging"),
+            ),
+            // No member has shown a copy.
+            (
+                |observed| {
+                    sites::make_standby(observed);
+                    observed.spec.replicas = 1;
+                    observed.sites.clear();
+                },
+                NO_DECISION,
+            ),
+        ],
+    },
+    TruthTable {
+        rule: "UpdateStandby",
+        rows: &[
+            (sites::make_standby, NO_DECISION),
+            (
+                |observed| {
+                    sites::make_standby(observed);
+                    outdate_all_members(observed);
+                },
+                step("ReplaceSet").reconciling("Updating"),
+            ),
+        ],
+    },
+    TruthTable {
         rule: "UpdateCrowdingMembers",
         rows: &[
             (no_change, NO_DECISION),
@@ -1298,18 +1430,106 @@ const TABLES: &[TruthTable] = &[
         ],
     },
     TruthTable {
+        rule: "AbandonLearner",
+        rows: &[
+            (
+                |observed| replace_without_free_node(observed, FOLLOWER),
+                NO_DECISION,
+            ),
+            (
+                |observed| {
+                    replace_without_free_node(observed, FOLLOWER);
+                    volume_mut(observed, NEW_MEMBER).lost = true;
+                },
+                begins(OperationType::Abandon),
+            ),
+        ],
+    },
+    TruthTable {
+        rule: "EndOperation",
+        rows: &[
+            (
+                |observed| {
+                    outdate_all_members(observed);
+                    start_operation(observed, OperationType::Roll, FOLLOWER);
+                },
+                NO_DECISION,
+            ),
+            // A requested replacement does not wait behind an update.
+            (
+                |observed| {
+                    outdate_all_members(observed);
+                    start_operation(observed, OperationType::Roll, FOLLOWER);
+                    observed.members_to_replace.insert(OTHER_FOLLOWER);
+                },
+                NO_OPERATION,
+            ),
+            // The spec wants three replicas again, so the scale-in is cancelled.
+            (
+                |observed| start_operation(observed, OperationType::Shrink, FOLLOWER),
+                NO_OPERATION,
+            ),
+            // The member that was to leave has the only PVC that is not deleted.
+            (
+                |observed| {
+                    observed.spec.replicas = 1;
+                    start_operation(observed, OperationType::Shrink, FOLLOWER);
+                    delete_volume(observed, LEADER);
+                    delete_volume(observed, OTHER_FOLLOWER);
+                },
+                NO_OPERATION,
+            ),
+        ],
+    },
+    TruthTable {
+        rule: "BeginOperation",
+        rows: &[
+            (no_change, NO_DECISION),
+            (
+                |observed| remove_from_etcd(observed, FOLLOWER),
+                begins(OperationType::Replace),
+            ),
+            (
+                |observed| crash_member(observed, FOLLOWER, DATA_LOST),
+                begins(OperationType::Replace),
+            ),
+        ],
+    },
+    TruthTable {
         rule: "ContinueOperation",
         rows: &[
             (no_change, NO_DECISION),
             // The objects of a manually removed member are deleted.
             (
-                |observed| remove_from_etcd(observed, FOLLOWER),
+                |observed| {
+                    remove_from_etcd(observed, FOLLOWER);
+                    start_operation(observed, OperationType::Replace, FOLLOWER);
+                },
                 step("DeleteSet").reconciling("Replacing"),
             ),
             // A member that has lost its data is replaced. First it leaves the client Service.
             (
-                |observed| crash_member(observed, FOLLOWER, DATA_LOST),
+                |observed| {
+                    crash_member(observed, FOLLOWER, DATA_LOST);
+                    start_operation(observed, OperationType::Replace, FOLLOWER);
+                },
                 step("UnserveSet").reconciling("Replacing"),
+            ),
+            // The successor needs more than the old member would leave.
+            (
+                |observed| {
+                    replace_without_free_node(observed, FOLLOWER);
+                    pod_mut(observed, NEW_MEMBER).needs = "more".into();
+                },
+                step("Wait").reconciling("Replacing"),
+            ),
+            // The successor's StorageClass provides no volume.
+            (
+                |observed| {
+                    replace_without_free_node(observed, FOLLOWER);
+                    volume_mut(observed, NEW_MEMBER).pending = true;
+                },
+                step("Wait").reconciling("Replacing"),
             ),
             (
                 |observed| {
@@ -1350,12 +1570,7 @@ const TABLES: &[TruthTable] = &[
             // The member is up to date and ready, so its update is over.
             (
                 |observed| start_operation(observed, OperationType::Roll, FOLLOWER),
-                NO_DECISION,
-            ),
-            // The spec wants three replicas again, so the scale-in is cancelled.
-            (
-                |observed| start_operation(observed, OperationType::Shrink, FOLLOWER),
-                NO_DECISION,
+                NO_OPERATION,
             ),
         ],
     },
@@ -1625,8 +1840,9 @@ const TABLES: &[TruthTable] = &[
             (no_change, NO_DECISION),
             (
                 |observed| observed.member_list = None,
-                step("Wait").reconciling("NoQuorum"),
+                step("Wait").reconciling("MemberOutOfReach"),
             ),
+            (lose_quorum, step("Wait").reconciling("NoQuorum")),
         ],
     },
     TruthTable {
@@ -1659,8 +1875,15 @@ const TABLES: &[TruthTable] = &[
     },
 ];
 
-/// Adds a new member that is unschedulable because of the anti-affinity of the others.
+/// Deletes a member's PVC, which its pod keeps.
+fn delete_volume(observed: &mut Observed, number: i64) {
+    volume_mut(observed, number).deleting = true;
+    pod_mut(observed, number).node = Some("node".into());
+}
+
+/// Adds a new member that is unschedulable. The others have a required anti-affinity, which the scheduler does not name.
 fn add_unschedulable_member(observed: &mut Observed) {
+    pod_mut(observed, LEADER).has_required_anti_affinity = true;
     let mut joining = observed.members[&FOLLOWER].clone();
     let record = joining.record.as_mut().unwrap().record.as_mut().unwrap();
     record.action = Action::Hold;
@@ -1671,7 +1894,7 @@ fn add_unschedulable_member(observed: &mut Observed) {
     joining.pod = Some(ObservedPod {
         readiness_changed_at: Some(minutes_ago(6)),
         template: template_of(CURRENT_SPEC),
-        problem: Some("not scheduled: 3 node(s) didn't match pod anti-affinity rules".into()),
+        problem: Some("not scheduled: 3 Insufficient cpu".into()),
         ..ObservedPod::default()
     });
     observed.members.insert(NEW_MEMBER, joining);
@@ -1700,6 +1923,14 @@ fn decision_of(verdict: Option<Verdict>) -> Decision {
     let Some(verdict) = verdict else {
         return NO_DECISION;
     };
+    if verdict.passes && verdict.step == Step::Rest && verdict.stalled.is_none() {
+        let operation = verdict.changes.iter().find_map(|change| match change {
+            StatusChange::Operation(Some(operation)) => Some(begins(operation.r#type)),
+            StatusChange::Operation(None) => Some(NO_OPERATION),
+            _ => None,
+        });
+        return operation.unwrap_or(NO_DECISION);
+    }
     let decision = step(verdict.step.name());
     match (verdict.stalled, verdict.working) {
         (Some(cause), _) => decision.stalled(cause.reason.name()),
@@ -1727,8 +1958,7 @@ fn each_rule_matches_its_truth_table() {
         for (index, (change, expected)) in rows.iter().enumerate() {
             let mut observed = idle_cluster();
             change(&mut observed);
-            let mut status = observed.status.clone();
-            let actual = decision_of(rule.decide(&Facts::of(&observed), &mut status));
+            let actual = decision_of(rule.decide(&Facts::of(&observed)));
             if actual != *expected {
                 mismatches.push(format!("{name}, row {index}: {actual:?}, not {expected:?}"));
             }
@@ -1745,14 +1975,20 @@ fn each_rule_matches_its_truth_table() {
     assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
+/// The rules that only report are in [`PROBLEMS`], and in the scenarios of the model.
 #[test]
 fn every_rule_has_table_and_unique_name() {
-    let rules: Vec<&str> = RULES.iter().map(|rule| rule.name).collect();
+    let deciding = RULES.iter().filter(|rule| !rule.only_reports());
+    let rules: Vec<&str> = deciding.map(|rule| rule.name).collect();
     let tables: Vec<&str> = TABLES.iter().map(|table| table.rule).collect();
     assert_eq!(rules, tables);
     // A duplicate name would make the set smaller.
-    let names: BTreeSet<&str> = rules.iter().copied().chain([AT_REST]).collect();
-    assert_eq!(names.len(), rules.len() + 1);
+    let names: BTreeSet<&str> = RULES
+        .iter()
+        .map(|rule| rule.name)
+        .chain([AT_REST])
+        .collect();
+    assert_eq!(names.len(), RULES.len() + 1);
 }
 
 /// If several rules would decide, the first one wins, and the plan has its name.
@@ -1884,6 +2120,25 @@ const PROBLEMS: &[ProblemRow] = &[
     (no_change, None),
     (
         |observed| {
+            start_restore(observed, RestorePhase::Stopping);
+            observed.spec.paused = true;
+        },
+        Some("Paused"),
+    ),
+    (
+        |observed| drain_member(observed, FOLLOWER, health::Reason::LowSpace),
+        Some("NoSpace"),
+    ),
+    (
+        |observed| {
+            observed.status.members[1].down_since = Some(Time(minutes_ago(2)));
+            member_mut(observed, FOLLOWER).write =
+                Some(Err(planner::etcd::CallError::Refused("no audit".into())));
+        },
+        Some("WritesRefused"),
+    ),
+    (
+        |observed| {
             observed.spec.paused = true;
             lose_quorum(observed);
         },
@@ -1952,5 +2207,5 @@ fn no_rule_ends_the_pod_that_holds_a_deleted_volume() {
 
     volume_mut(&mut observed, FOLLOWER).deleting = true;
     pod_mut(&mut observed, FOLLOWER).node = Some("node".into());
-    assert_eq!(plan(&observed).step, Step::Wait);
+    assert_eq!(plan(&observed).step, Step::Wait(Awaited::OtherCopy));
 }

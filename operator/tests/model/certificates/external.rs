@@ -346,9 +346,11 @@ fn early_operator_certificate_keeps_members_reachable() {
             sim.run_steps(&vec![
                 change.then_continue(),
                 Action::DeletePod("db-1-0").then_continue(),
-                Action::ReconcileTimes(PASSES_TO_STAY_STABLE).then_wait_for(Expect::Ready),
+                Action::ReconcileTimes(PASSES_TO_STAY_STABLE)
+                    .then_wait_for(Expect::Stalled(reason)),
             ])
             .await;
+            assert_eq!(sim.status().ready_replicas, 3);
             assert_eq!(tls_ready_condition(&sim), ("False".into(), reason.into()));
         }
 
@@ -411,10 +413,10 @@ fn invalid_client_certificates_block_no_peer_renewal() {
         provide_secret(&sim, &issuer, "external", &["db-client.prod.svc"]);
         sim.world.lock().skip_days(DAYS_UNTIL_RENEWAL);
         sim.run_steps(&vec![
-            Action::ReconcileTimes(PASSES_TO_RENEW_CERTIFICATES).then_wait_for(Expect::Ready),
+            Action::ReconcileTimes(PASSES_TO_RENEW_CERTIFICATES)
+                .then_wait_for(Expect::Stalled("SANMismatch")),
         ])
         .await;
-
         assert_eq!(
             tls_ready_condition(&sim),
             ("False".into(), "SANMismatch".into())

@@ -243,11 +243,10 @@ fn stale_tls_confirmation_is_ignored() {
 }
 
 /// With authentication enabled, the operator needs TLS, because only a client certificate can identify it. Without TLS
-/// it reports Stalled. Members still serve all other clients, so the cluster stays Available.
+/// it reports Stalled. Members still serve all other clients, so it reports no outage.
 #[test]
 fn authentication_blocks_disabling_tls() {
-    let is_available =
-        |sim: &Simulation| sim.world.lock().condition(condition::AVAILABLE).status == "True";
+    let available = |sim: &Simulation| sim.world.lock().condition(condition::AVAILABLE).status;
     let enable_auth = || Action::ChangeWorld(|world| world.is_auth_enabled = true);
     let disable_auth = || Action::ChangeWorld(|world| world.is_auth_enabled = false);
     let stalled = Expect::Stalled("AuthenticationOn");
@@ -261,7 +260,7 @@ fn authentication_blocks_disabling_tls() {
             Action::ReconcileTimes(PASSES_TO_FINISH_OPERATION).then_wait_for(stalled),
         ])
         .await;
-        assert!(is_available(&sim));
+        assert_eq!(available(&sim), "Unknown");
 
         // The user disables authentication, enables TLS, and enables authentication again.
         sim.run_steps(&vec![
@@ -281,7 +280,7 @@ fn authentication_blocks_disabling_tls() {
             Action::ReconcileTimes(PASSES_TO_FINISH_OPERATION).then_wait_for(stalled),
         ])
         .await;
-        assert!(is_available(&sim));
+        assert_eq!(available(&sim), "True");
         assert_eq!(tls_state(&sim), SETTLED_WITH_TLS);
 
         sim.run_steps(&vec![

@@ -91,6 +91,21 @@ fn cutover_does_not_open_a_guarded_source_to_all() {
 }
 
 #[test]
+fn refused_endpoint_slice_is_found_before_the_fence() {
+    let refuse = Action::ChangeWorld(|world| {
+        world.refusal_predicate = Some(|resource, _| resource == "endpointslices");
+        request_cutover(world);
+    });
+    let mut scenario = follow_source();
+    scenario.extend([
+        refuse.then_continue(),
+        Action::ReconcileTimes(PASSES_TO_SETTLE).then_wait_for(Expect::Stalled("MigrationRefused")),
+        Action::ChangeWorld(|world| world.refusal_predicate = None).then_wait_for(Expect::Ready),
+    ]);
+    run_scenario(&scenario);
+}
+
+#[test]
 fn uninstalled_service_keeps_its_node_port_and_reports_its_load_balancer() {
     fn expose(world: &mut World, kind: &str) {
         world

@@ -51,6 +51,8 @@ pub struct Archive {
     /// The keys that clients change during each undo.
     pub undo_conflicts: u64,
     pub bucket: Bucket,
+    /// The size of the keys that a restore or an import brings, in MiB, if it is not the usual one.
+    pub restored_mib: Option<u64>,
     /// The namespace that this world stands for, if it has a copy of another world's cluster.
     pub namespace: Option<&'static str>,
 }
@@ -98,11 +100,16 @@ impl World {
             .into_iter()
             .filter(|pod| is_backup_pod(pod) && pod["metadata"]["deletionTimestamp"].is_null())
         {
+            if self.keep_backup_pod_pending(&pod) {
+                continue;
+            }
+            let phase = pod["status"]["phase"].as_str();
+            let phase = phase.filter(|phase| self.truth.is_none() || *phase != "Pending");
             // The arguments begin with `backup <command>`, or with `undo`.
             let arguments = &pod["spec"]["containers"][0]["args"];
             let command = string_of(&arguments[usize::from(arguments[0] == "backup")]);
             // `result` is the outcome of a command that ends at this tick. It is `None` for a pod that only starts.
-            let result = match (pod["status"]["phase"].as_str(), &command[..]) {
+            let result = match (phase, &command[..]) {
                 (None, "undo")
                     if pvcs_of(&pod).any(|name| {
                         self.store
@@ -171,8 +178,37 @@ impl World {
         }
     }
 
+    /// In a world that knows the truth, a backup pod needs a node and its image. Returns whether this one lacks either.
+    fn keep_backup_pod_pending(&mut self, pod: &Value) -> bool {
+        let has_started = pod["status"]["phase"]
+            .as_str()
+            .is_some_and(|phase| phase != "Pending");
+        if self.truth.is_none() || has_started {
+            return false;
+        }
+        let status = if pod["spec"]["nodeName"].is_null() {
+            if self.schedule(pod).is_some() {
+                return true;
+            }
+            json!({ "phase": "Pending", "conditions": [{
+                "type": "PodScheduled", "status": "False", "reason": "Unschedulable",
+                "message": self.scheduler_message(pod), "lastTransitionTime": pod["metadata"]["creationTimestamp"],
+            }] })
+        } else if self.can_pull_image(pod) {
+            return false;
+        } else {
+            json!({ "phase": "Pending", "containerStatuses": [{
+                "name": "cairn", "image": "", "imageID": "", "ready": false, "restartCount": 0,
+                "state": { "waiting": { "reason": "ImagePullBackOff", "message": "Back-off pulling image" } },
+            }] })
+        };
+        self.store
+            .set_status("pods", &string_of(&pod["metadata"]["name"]), status);
+        true
+    }
+
     /// The ID of the cluster that has the live data and a leader.
-    fn serving_cluster(&self) -> Option<u64> {
+    pub(super) fn serving_cluster(&self) -> Option<u64> {
         self.clusters
             .keys()
             .copied()
@@ -262,6 +298,11 @@ impl World {
                 },
             );
             self.archive.staged.insert(cluster_id);
+            if let Some(mebibytes) = self.archive.restored_mib {
+                let cluster = self.clusters.get_mut(&cluster_id).unwrap();
+                cluster.databases.fill(mebibytes, 0);
+            }
+            self.restore_writes(pod, &pvc_uid);
 
             let identity = Identity {
                 cluster_uid: flag_value(pod, "cluster-uid").unwrap(),
@@ -293,6 +334,8 @@ impl World {
     /// The archiver's report. Its times differ in each report, as on a busy cluster.
     pub(super) fn backup_report(&self) -> Report {
         let now = Some(self.now().as_millisecond());
+        let lag_seconds = self.archive_lag_seconds();
+        let is_cut_off = self.truth.is_some() && self.serving_cluster().is_none();
         let problem = |reason: &str| Problem {
             reason: reason.to_owned(),
             message: "it fails".to_owned(),
@@ -305,6 +348,7 @@ impl World {
             is_refused.then(|| problem("ArchiveNotOwned")),
             self.archive.is_full.then(|| problem("StoreFailing")),
             self.archive.is_lost.then(|| problem("ArchiveLost")),
+            is_cut_off.then(|| problem("ClusterUnreachable")),
             self.archive
                 .bases
                 .is_empty()
@@ -315,7 +359,8 @@ impl World {
             history: HISTORY.to_owned(),
             cluster_id: format!("{:x}", self.serving_cluster().unwrap_or_default()),
             recoverable_from: self.archive.bases.last().map(|base| base.taken),
-            recoverable_to: now,
+            recoverable_to: now.map(|now| now - 1000 * lag_seconds.cast_signed()),
+            lag_seconds,
             listed: now,
             bases: self.archive.bases.clone(),
             last_base: self.archive.bases.first().map(|base| base.taken),
@@ -326,7 +371,7 @@ impl World {
     }
 
     /// No client reaches a restored cluster before the cut-over, and the old one has no quorum from then on.
-    pub(super) fn check_restores(&mut self) {
+    pub fn check_restores(&mut self) {
         if self.archive.staged.is_empty() && self.archive.replaced.is_empty() {
             return;
         }
@@ -340,6 +385,7 @@ impl World {
                 && self.archive.staged.remove(&cluster)
             {
                 self.archive.restores += 1;
+                self.give_up_writes_beyond(&string_of(&pvc["metadata"]["uid"]));
                 self.archive
                     .replaced
                     .extend(self.clusters.keys().filter(|other| **other != cluster));

@@ -181,6 +181,12 @@ impl World {
             peer: bundle_files[Side::Peer.bundle_file()].clone(),
             ..CaBundles::default()
         };
+        // A server does not load files that a hand edit has ruined.
+        let is_ruined =
+            |side| leaf(side).is_none() || Certificate::read(bundles.for_side(side)).is_empty();
+        if self.truth.is_some() && Side::ALL.into_iter().any(is_ruined) {
+            return Err(());
+        }
         Ok(Some(MountedCertificates {
             leaves: Side::ALL.into_iter().filter_map(leaf).collect(),
             trusted_cas: Side::ALL

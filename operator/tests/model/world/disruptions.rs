@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::model::{
     CLUSTER_NAME,
-    world::{Cluster, Disk, NAMESPACE, TICK_SECONDS, World, string_of},
+    world::{CLUSTER_SCOPED, Cluster, Disk, NAMESPACE, TICK_SECONDS, World, string_of},
 };
 
 impl World {
@@ -87,6 +87,22 @@ impl World {
             .change("persistentvolumeclaims", NAMESPACE, name, |pvc| {
                 pvc["status"]["phase"] = json!("Lost");
             });
+    }
+
+    /// Provisions the volume of each Pending PVC whose StorageClass exists by now.
+    pub fn bind_pending_pvcs(&mut self) {
+        for pvc in self.store.list_objects("persistentvolumeclaims") {
+            let class = string_of(&pvc["spec"]["storageClassName"]);
+            let has_class = self
+                .store
+                .get("storageclasses", CLUSTER_SCOPED, &class)
+                .is_some();
+            if has_class && pvc["status"]["phase"] == "Pending" {
+                let name = string_of(&pvc["metadata"]["name"]);
+                self.store
+                    .set_status("persistentvolumeclaims", &name, json!({ "phase": "Bound" }));
+            }
+        }
     }
 
     /// Erases the data on a volume.

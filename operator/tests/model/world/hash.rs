@@ -42,6 +42,10 @@ impl Hash for World {
             slow_members,
             unattachable_pvcs,
             refusal_predicate,
+            refused_permissions,
+            full_volumes,
+            operator_upgrade,
+            truth,
             scale_down_lag_ticks,
             scaled_down_at,
             hash_job,
@@ -68,7 +72,7 @@ impl Hash for World {
 
         store.hash(state);
         // Not all of these types implement `Hash`, so their debug output is hashed.
-        let fields: [&dyn Debug; 31] = [
+        let fields: [&dyn Debug; 35] = [
             tick,
             disks,
             processes,
@@ -89,6 +93,10 @@ impl Hash for World {
             slow_members,
             unattachable_pvcs,
             refusal_predicate,
+            refused_permissions,
+            full_volumes,
+            operator_upgrade,
+            truth,
             scale_down_lag_ticks,
             scaled_down_at,
             hash_job,

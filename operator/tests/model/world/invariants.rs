@@ -67,7 +67,8 @@ impl World {
             return;
         }
 
-        if leader == Some(member) {
+        // A leader that refuses writes refuses a transfer too.
+        if leader == Some(member) && process.is_some_and(|process| !process.is_audit_blocked) {
             self.record_violation(format!("the leader {name} was restarted"));
         }
         let other_running_members = self.running_members(cluster).len() - 1;
@@ -199,7 +200,10 @@ impl World {
         remaining_running_voters: usize,
     ) {
         // If no other voter runs, the leader had no member to transfer leadership to.
-        if leader == Some(member.id) && remaining_running_voters > 0 {
+        // A server whose pod terminates hands over by itself.
+        let pod = self.store.pod(&format!("{}-0", member.name));
+        let is_stopping = pod.is_some_and(|pod| pod["metadata"]["deletionTimestamp"].is_string());
+        if leader == Some(member.id) && remaining_running_voters > 0 && !is_stopping {
             self.record_violation(format!("the leader {} was removed", member.name));
         }
         let is_serving = self.store.list_objects("pods").into_iter().any(|pod| {
@@ -227,7 +231,11 @@ impl World {
         let voters = etcd_cluster.voters().count();
         let corrupt = &etcd_cluster.databases.corrupt_members;
         let is_serving = !member.learner && self.running_members(cluster).contains(&member.id);
+        let is_draining = self
+            .low_space(cluster, member.id)
+            .is_some_and(|problem| problem.is_draining);
         if is_serving
+            && !is_draining
             && corrupt.is_empty()
             && voters <= usize::try_from(desired).unwrap_or_default()
         {

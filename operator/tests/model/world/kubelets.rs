@@ -10,6 +10,7 @@ use crate::model::{
     world::{
         BLOCK_OPERATOR_LABEL, MISSING_IMAGE, NAMESPACE, PodProcess, World, backups::is_backup_pod,
         data_pvc_of, databases::DEFAULT_QUOTA_MIB, nodes::node_of, string_of, wal_pvc_of,
+        writes::is_audit_blocked,
     },
 };
 
@@ -120,7 +121,7 @@ impl World {
     }
 
     /// Whether the pod's image can be pulled.
-    fn can_pull_image(&self, pod: &Value) -> bool {
+    pub(super) fn can_pull_image(&self, pod: &Value) -> bool {
         !self
             .unpullable_image_prefix
             .into_iter()
@@ -195,6 +196,7 @@ impl World {
         if let Some(process) = self.processes.get_mut(uid) {
             process.mounted_record = record;
             process.schemes = schemes;
+            process.is_audit_blocked = is_audit_blocked(pod);
             process.quota = quota_bytes.map_or(DEFAULT_QUOTA_MIB, |bytes: u64| bytes >> 20);
             process.is_ready_but_unresponsive =
                 pod["metadata"]["labels"][BLOCK_OPERATOR_LABEL].is_string();
@@ -308,12 +310,15 @@ impl World {
     }
 
     /// A member is ready if it runs as a standby, or as a voter in a cluster that has a leader.
-    fn passes_readiness_probe(&self, process: &PodProcess) -> bool {
+    pub(super) fn passes_readiness_probe(&self, process: &PodProcess) -> bool {
         let serves = |(cluster, member)| {
             self.leader(cluster).is_some()
                 && self.clusters[&cluster].is_voter(member)
                 && !self.sites.is_replaced(cluster)
                 && !self.is_among(&self.slow_members, cluster, member)
+                && !self
+                    .low_space(cluster, member)
+                    .is_some_and(|problem| problem.is_draining)
         };
         !process.is_partitioned
             && (process.is_standby

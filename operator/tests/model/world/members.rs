@@ -17,7 +17,7 @@ use proto::{
 use serde_json::Value;
 use tokio::time::sleep;
 
-use crate::model::world::{FaultKind, HashJob, PodProcess, World};
+use crate::model::world::{FaultKind, HashJob, PodProcess, World, writes::AUDIT_REFUSAL};
 
 /// Ticks that a defragmentation takes.
 const DEFRAGMENT_TICKS: u64 = 2;
@@ -144,6 +144,18 @@ fn cluster_id_with_quorum(
     Err("no voter with a quorum".to_owned())
 }
 
+/// Like [`cluster_id_with_quorum`], for a call that a member must audit.
+fn cluster_id_for_change(
+    world: &World,
+    connection: &ConnectionSettings,
+    addresses: &[String],
+) -> Result<u64, String> {
+    cluster_id_with_quorum(world, connection, addresses)?;
+    let mut open = addresses.to_vec();
+    open.retain(|address| world.pass_audit_gate(address).is_ok());
+    cluster_id_with_quorum(world, connection, &open).map_err(|_| AUDIT_REFUSAL.to_owned())
+}
+
 /// The key hashes of members, by address.
 fn hashes_of(world: &World, connection: &ConnectionSettings, addresses: &[String]) -> Hashes {
     addresses
@@ -265,6 +277,7 @@ impl Etcd for ModelEtcd {
                 reason: health::Reason::SlowDisk,
                 is_draining: true,
             });
+            let health = health.or_else(|| world.low_space(cluster, member));
             let databases = &world.clusters[&cluster].databases;
             Ok(StatusReport {
                 cluster_id: cluster,
@@ -298,6 +311,21 @@ impl Etcd for ModelEtcd {
         .await
     }
 
+    async fn try_write(&self, address: &str, _: Duration) -> Result<(), CallError> {
+        let reach = |world: &mut World| {
+            world
+                .member_at(&self.connection, address)
+                .ok_or("cannot connect")?;
+            let result = world.try_write(address);
+            // Like a client's write, this one raises the alarm of the quota.
+            if let Some(truth) = world.truth.as_mut().filter(|_| result.is_err()) {
+                truth.is_client_idle = false;
+            }
+            Ok(result)
+        };
+        self.read("write", reach).await?
+    }
+
     async fn members(&self, addresses: &[String]) -> Result<Vec<Member>, CallError> {
         self.read("members", |world| {
             let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
@@ -320,7 +348,7 @@ impl Etcd for ModelEtcd {
         peer_url: &str,
     ) -> Result<CallOutcome, CallError> {
         self.write(&format!("add {peer_url}"), |world| {
-            let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
+            let cluster = cluster_id_for_change(world, &self.connection, addresses)?;
             let running = world.running_members(cluster);
             let id = world.allocate_id();
             let members = &mut world.clusters.get_mut(&cluster).ok_or("not found")?.members;
@@ -354,7 +382,7 @@ impl Etcd for ModelEtcd {
 
     async fn promote(&self, addresses: &[String], id: u64) -> Result<CallOutcome, CallError> {
         self.write(&format!("promote {id}"), |world| {
-            let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
+            let cluster = cluster_id_for_change(world, &self.connection, addresses)?;
             let has_caught_up = world.has_caught_up(cluster, id);
             let members = &mut world.clusters.get_mut(&cluster).ok_or("not found")?.members;
             let member = members
@@ -382,7 +410,7 @@ impl Etcd for ModelEtcd {
         self.write(
             &format!("set the peer URL of {id} to {peer_url}"),
             |world| {
-                let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
+                let cluster = cluster_id_for_change(world, &self.connection, addresses)?;
                 let members = &mut world.clusters.get_mut(&cluster).ok_or("not found")?.members;
                 members
                     .iter_mut()
@@ -397,7 +425,7 @@ impl Etcd for ModelEtcd {
 
     async fn remove(&self, addresses: &[String], id: u64) -> Result<CallOutcome, CallError> {
         self.write(&format!("remove {id}"), |world| {
-            let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
+            let cluster = cluster_id_for_change(world, &self.connection, addresses)?;
             let running = world.running_members(cluster);
             let leader = world.leader(cluster);
             let members = &world.clusters.get(&cluster).ok_or("not found")?.members;
@@ -441,6 +469,7 @@ impl Etcd for ModelEtcd {
             let (cluster, member) = world
                 .member_at(&self.connection, leader)
                 .ok_or("cannot connect")?;
+            world.pass_audit_gate(leader)?;
             if world.leader(cluster) != Some(member) {
                 return Ok(CallOutcome::NotYet);
             }
@@ -473,7 +502,7 @@ impl Etcd for ModelEtcd {
 
     async fn disarm(&self, addresses: &[String], alarm: Alarm) -> Result<CallOutcome, CallError> {
         self.write(&format!("disarm {alarm:?}"), |world| {
-            let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
+            let cluster = cluster_id_for_change(world, &self.connection, addresses)?;
             let quotas = world.quotas(cluster);
             let cluster = world.clusters.get_mut(&cluster).ok_or("not found")?;
             let corrupt = &cluster.databases.corrupt_members;
@@ -499,7 +528,7 @@ impl Etcd for ModelEtcd {
         target_version: Option<&str>,
     ) -> Result<CallOutcome, CallError> {
         self.write(&format!("downgrade to {target_version:?}"), |world| {
-            let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
+            let cluster = cluster_id_for_change(world, &self.connection, addresses)?;
             let cluster = world.clusters.get_mut(&cluster).ok_or("not found")?;
             cluster.version.set_downgrade(target_version)
         })
@@ -508,7 +537,7 @@ impl Etcd for ModelEtcd {
 
     async fn compact(&self, addresses: &[String], revision: i64) -> Result<CallOutcome, CallError> {
         self.write(&format!("compact {revision}"), |world| {
-            let cluster = cluster_id_with_quorum(world, &self.connection, addresses)?;
+            let cluster = cluster_id_for_change(world, &self.connection, addresses)?;
             let cluster = world.clusters.get_mut(&cluster).ok_or("not found")?;
             if revision > cluster.databases.revision {
                 return Err("a future revision".to_owned());
@@ -569,6 +598,7 @@ impl World {
         let (cluster, member) = self
             .member_at(connection, address)
             .ok_or("cannot connect")?;
+        self.pass_audit_gate(address)?;
         let running = self.running_members(cluster);
         let is_leader = self.leader(cluster) == Some(member);
         let etcd_cluster = &self.clusters[&cluster];
@@ -620,7 +650,7 @@ impl World {
         }
     }
 
-    fn has_caught_up(&self, cluster: u64, member: u64) -> bool {
+    pub(super) fn has_caught_up(&self, cluster: u64, member: u64) -> bool {
         let members = &self.clusters[&cluster].members;
         let is_lagging = members
             .iter()

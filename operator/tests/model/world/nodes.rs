@@ -109,7 +109,7 @@ impl World {
 
     /// Schedules a pod. Returns `None` if its PVC is pending, its volume's node is unusable, or no node fits.
     pub fn schedule(&mut self, pod: &Value) -> Option<String> {
-        if self.has_pending_pvc(pod) {
+        if self.has_pending_pvc(pod) || self.absent_pvc(pod).is_some() {
             return None;
         }
         let pvcs = pvcs_of(pod).filter_map(|name| self.store.pvc(&name));
@@ -202,6 +202,15 @@ impl World {
         }
     }
 
+    /// A PVC of the pod that is missing or terminating, in a world that knows the truth.
+    pub(super) fn absent_pvc(&self, pod: &Value) -> Option<String> {
+        self.truth.as_ref()?;
+        pvcs_of(pod).find(|name| {
+            let pvc = self.store.pvc(name);
+            pvc.is_none_or(|pvc| pvc["metadata"]["deletionTimestamp"].is_string())
+        })
+    }
+
     fn has_pending_pvc(&self, pod: &Value) -> bool {
         let pvc = |name: String| self.store.pvc(&name);
         pvcs_of(pod)
@@ -226,6 +235,9 @@ impl World {
         let pvc = self.store.pvc(&data_pvc_of(pod));
         if self.has_pending_pvc(pod) {
             return "pod has unbound immediate PersistentVolumeClaims.".to_owned();
+        }
+        if let Some(name) = self.absent_pvc(pod) {
+            return format!("persistentvolumeclaim \"{name}\" not found.");
         }
         let pvc_uid = pvc.map(|pvc| string_of(&pvc["metadata"]["uid"]));
         let volume_node = pvc_uid.and_then(|uid| self.nodes.volume_nodes.get(&uid));

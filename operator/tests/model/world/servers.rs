@@ -178,6 +178,7 @@ impl World {
             }
             self.discarded.extend(others.iter().map(|entry| entry.id));
         }
+        self.give_up_writes_beyond(pvc_uid);
         self.run_member(pod_uid, ids);
     }
 

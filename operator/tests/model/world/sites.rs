@@ -70,6 +70,10 @@ impl Sites {
             .any(|fork| number_of(&fork.source) == cluster)
     }
 
+    pub(super) fn is_fenced(&self, cluster: u64) -> bool {
+        self.fences.contains_key(&cluster) || self.is_replaced(cluster)
+    }
+
     pub fn is_standby(&self, pvc_uid: &str) -> bool {
         self.roles
             .get(pvc_uid)

@@ -65,6 +65,8 @@ pub(super) struct JournalArchiver {
     last_received: Option<Moment>,
     /// Whether the current journal has sent a new moment after its first one, which shows that its member has a quorum.
     has_quorum: bool,
+    /// When a member last showed that it had no further entries.
+    heard_at: Instant,
 }
 
 impl JournalArchiver {
@@ -89,6 +91,7 @@ impl JournalArchiver {
             upload: None,
             last_received: None,
             has_quorum: false,
+            heard_at: Instant::now(),
         };
         Ok((archiver, resumed.journal))
     }
@@ -185,6 +188,7 @@ impl JournalArchiver {
             // The first moment of a stream can be old. A member records further ones only while it has a quorum.
             if previous_moment.is_some() {
                 self.has_quorum = true;
+                self.heard_at = Instant::now();
                 self.status.clear(Reason::ClusterUnreachable);
                 if self.upload.is_none() {
                     self.record_caught_up();
@@ -194,9 +198,10 @@ impl JournalArchiver {
         Ok(None)
     }
 
-    /// Records that the archive is complete up to the arrival of the oldest pending entry, or up to now without one.
+    /// Records that the archive is complete up to the arrival of the oldest pending entry, or without one up to the
+    /// last word of a member. While a slow upload ends, the cluster may commit entries that the archiver has not read.
     fn record_caught_up(&self) {
-        self.status.lock().caught_up_at = self.pending.first_entry_at.unwrap_or_else(Instant::now);
+        self.status.lock().caught_up_at = self.pending.first_entry_at.unwrap_or(self.heard_at);
     }
 
     /// Reopens the journal at any member that has the next entry. If none has it, continues after a gap or in another

@@ -25,7 +25,7 @@ use crate::{
         pods::READY_TIMEOUT,
         updates::version_problem,
     },
-    message::Reason,
+    message::{Reason, remedy::Remedy, stall::Stall},
     names::Side,
     observed::{
         backups::{Progress, START_TIMEOUT, StagedMember, TaskError},
@@ -38,6 +38,7 @@ use crate::{
         deferred::first_not_deferred,
         members::create_wal_volume,
         verdict::Verdict,
+        wait::Awaited,
     },
     time::saturating_add,
 };
@@ -85,15 +86,19 @@ fn bootstrap(facts: &Facts<'_>, source: Source, restore: Option<&Restore<'_>>) -
     let (work, remedy) = match source.from {
         Origin::Archive(..) => (
             "restoring the first member from the backup",
-            "choose the archive and the moment in spec.bootstrap.restore",
+            Remedy::correct("the archive and the moment in spec.bootstrap.restore"),
         ),
         Origin::Upload(_) => (
             "restoring the first member from the snapshot that 'kubectl cairn import' uploads",
-            "run 'kubectl cairn import' again",
+            Remedy::elsewhere("run 'kubectl cairn import' again"),
         ),
     };
     let step = match restore {
-        Some(restore) => restore.prepare().unwrap_or(Step::Wait),
+        Some(restore) => restore.prepare().unwrap_or_else(|| {
+            Step::Wait(Awaited::Task(
+                observed.names.restore_pod(restore.staged.member),
+            ))
+        }),
         None => begin_restore(facts, source.attempt, None),
     };
     let task = current_task_pod_name(facts).and_then(|pod| observed.backups.tasks.get(&pod));
@@ -107,12 +112,13 @@ fn bootstrap(facts: &Facts<'_>, source: Source, restore: Option<&Restore<'_>>) -
         .as_ref()
         .or(refused.map(|refused| &refused.message))
     {
-        let message =
-            format!("{error}. Correct what the message names, or {remedy}; the restore is retried");
-        return Verdict {
-            step,
-            ..Verdict::stalled(Reason::RestoreFailed, message)
-        };
+        let stall = Stall::new(
+            Reason::RestoreFailed,
+            error,
+            Remedy::elsewhere("correct what the message names"),
+        );
+        return Verdict::without_reason(step)
+            .stalled_by(stall.or(remedy).note("The restore is retried"));
     }
     let problem = task
         .filter(|task| task.ended.is_none())
@@ -314,8 +320,8 @@ impl Restore<'_> {
                 // Create a missing WAL PVC. `Wait` is not returned, because it would block later planner rules while
                 // the old members still run.
                 if self.staged.volume.lacks_wal() {
-                    let step = create_wal_volume(member, &self.staged.volume);
-                    return step.filter(|step| *step != Step::Wait);
+                    let step = create_wal_volume(self.facts, member, &self.staged.volume);
+                    return step.filter(|step| !matches!(step, Step::Wait(_)));
                 }
                 self.start_or_report_task(
                     &pod,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use contract::Action;
-use crds::{EtcdClusterStatus, duration, requests::RestorePhase, status::OperationType};
+use crds::{duration, requests::RestorePhase, status::OperationType};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::{
@@ -17,9 +17,11 @@ use crate::{
     step::{
         PodStep, RecordStep, SetStep, Step, VolumeStep,
         backup::BackupStep,
+        change::StatusChange,
         deferred::first_not_deferred,
         members::{new_record, stop_member},
         verdict::Verdict,
+        wait::Awaited,
     },
     time::saturating_add,
 };
@@ -31,21 +33,18 @@ const DEFAULT_MAX_DOWNTIME: Duration = Duration::from_secs(900);
 const USERS_AND_ROLES_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The next step while a restore switches from the old members to the new one. No later rule runs meanwhile.
-pub(crate) fn switch_to_restored_member(
-    facts: &Facts<'_>,
-    status: &mut EtcdClusterStatus,
-) -> Option<Verdict> {
+pub(crate) fn switch_to_restored_member(facts: &Facts<'_>) -> Option<Verdict> {
     let restore = Restore::in_progress(facts)?;
+    // Any operation on the old members ends. If the restore fails, it is planned again from the observed state.
+    let mut changes = vec![StatusChange::Operation(None)];
     let (step, message) = match restore.progress().phase {
         RestorePhase::Stopping => restore.stop_old_members(),
         RestorePhase::Starting => restore.start_new_member(),
         RestorePhase::CuttingOver => {
             // These fields of the status describe the old members, so they are reset.
-            status.abandoned = None;
-            status.reclaimed = None;
+            changes.extend([StatusChange::Abandoned(None), StatusChange::Reclaimed(None)]);
             if restore.progress().is_bootstrap {
-                let now = Time(facts.observed.now);
-                status.created_from_backup_at.get_or_insert(now);
+                changes.push(StatusChange::CreatedFromBackupAt(Time(facts.observed.now)));
             }
             restore.await_users_and_roles().unwrap_or_else(|| {
                 let message = "routing clients to the restored member";
@@ -53,32 +52,34 @@ pub(crate) fn switch_to_restored_member(
             })
         }
         RestorePhase::Failed => (
-            delete_member_objects(restore.staged.member, restore.member()?)?,
+            delete_member_objects(facts, restore.staged.member, restore.member()?)?,
             restore.progress().failure.clone(),
         ),
         _ => return None,
     };
 
-    // Drop any operation on the old members. If the restore fails, it is planned again from the observed state.
-    status.operation = None;
     let report_step = restore.report_step(restore.progress().phase, &message);
-    Some(Verdict::working(
-        first_not_deferred(
-            facts,
-            report_step
-                .into_iter()
-                .chain(list_completed_restores(facts).map(Step::from)),
-        )
-        .unwrap_or(step),
-        Reason::Restoring,
-        message,
-    ))
+    let reports = report_step
+        .into_iter()
+        .chain(list_completed_restores(facts).map(Step::from));
+    let step = first_not_deferred(facts, reports).unwrap_or(step);
+    Some(Verdict {
+        changes,
+        ..Verdict::working(step, Reason::Restoring, message)
+    })
 }
 
 /// Deletes the StatefulSet of a member, then its record.
-fn delete_member_objects(member: i64, observed_member: &ObservedMember) -> Option<Step> {
+fn delete_member_objects(
+    facts: &Facts<'_>,
+    member: i64,
+    observed_member: &ObservedMember,
+) -> Option<Step> {
     match &observed_member.stateful_set {
-        Some(set) if set.deleting => Some(Step::Wait),
+        Some(set) if set.deleting => Some(Step::Wait(Awaited::Removal(
+            "statefulset",
+            facts.observed.names.member(member),
+        ))),
         Some(set) => Some(Step::Set(SetStep::DeleteSet {
             member,
             set: set.preconditions.clone(),
@@ -152,6 +153,7 @@ impl Restore<'_> {
         let old_voter_count = usize::try_from(facts.observed.status.replicas).unwrap_or_default();
 
         let mut message = "stopping the old members".to_owned();
+        let last_pod = names.pod(possibly_running.last().copied().unwrap_or_default());
         let step = match stop {
             Some(step) => step,
             // Pods on unreachable nodes may still run, but fewer than a quorum cannot accept a write. The start time of
@@ -165,9 +167,9 @@ impl Restore<'_> {
                     ": {} may still run and accept writes. Switch their nodes off and taint them as out-of-service",
                     facts.names_of(possibly_running)
                 );
-                Step::Wait
+                Step::Wait(Awaited::Removal("pod", last_pod))
             }
-            None => Step::Wait,
+            None => Step::Wait(Awaited::Removal("pod", last_pod)),
         };
         self.step_or_failure(step, message)
     }
@@ -199,7 +201,9 @@ impl Restore<'_> {
                 refused.message
             )),
             _ if serves || self.is_superseded() => self.advance(RestorePhase::CuttingOver, |_| {}),
-            _ => self.create_member().unwrap_or(Step::Wait),
+            _ => self
+                .create_member()
+                .unwrap_or(Step::Wait(Awaited::Pod(member))),
         };
         self.step_or_failure(step, message)
     }
@@ -224,8 +228,29 @@ impl Restore<'_> {
                 replaces: None,
             }));
         }
-        (observed_member.stateful_set.is_none() && self.facts.has_certificates(member))
-            .then_some(Step::Set(SetStep::CreateSet(member)))
+        let Some(set) = &observed_member.stateful_set else {
+            return self
+                .facts
+                .has_certificates(member)
+                .then_some(Step::Set(SetStep::CreateSet(member)));
+        };
+
+        // A new cluster keeps trying, and another operator may have an image that can be pulled.
+        let pod = observed_member.pod.as_ref();
+        let pod = pod
+            .filter(|pod| self.progress().is_bootstrap && pod.problem.is_some() && !pod.deleting)?;
+        if set.template != self.facts.observed.template {
+            return Some(Step::Set(SetStep::ReplaceSet {
+                member,
+                set: set.preconditions.clone(),
+            }));
+        }
+        (pod.template != set.template).then(|| {
+            Step::Pod(PodStep::DeletePod {
+                member,
+                pod: pod.preconditions.clone(),
+            })
+        })
     }
 
     /// Keeps clients away until users and roles are applied, because the backup may contain since-deleted users and old
@@ -237,7 +262,7 @@ impl Restore<'_> {
         (!is_late
             && !self.is_superseded()
             && !is_access_applied(observed, self.facts.cluster_id.as_ref()))
-        .then(|| (Step::Wait, message.to_owned()))
+        .then(|| (Step::Wait(Awaited::Access), message.to_owned()))
     }
 
     /// The phase CuttingOver: routes clients to the new member, retires the old members, and ends the restore.
@@ -263,7 +288,7 @@ impl Restore<'_> {
             None => OperationType::Recover.name(),
         };
         let retire = |(member, observed_member): (i64, &ObservedMember)| {
-            delete_member_objects(member, observed_member).or_else(|| {
+            delete_member_objects(self.facts, member, observed_member).or_else(|| {
                 Some(Step::Volume(VolumeStep::RetireVolume {
                     member,
                     volume: observed_member.volume.as_ref()?.preconditions.clone(),

@@ -5,11 +5,11 @@ use kube::ResourceExt;
 
 use crate::{
     desired::{
-        has_desired_fields,
+        compare::has_desired_fields,
         migration::{describe_service, move_patch, moved_selector, pod_names, pod_names_slice},
     },
     facts::Facts,
-    message::{ConditionReason, Reason},
+    message::{Reason, remedy::Remedy, stall::Stall},
     names::{CLIENT_PORT, LOST_ADDRESS, MIGRATE_TO},
     sites::migration::policies::allowed_peers,
     step::{Step, deferred::first_not_deferred, migration::MigrationStep, verdict::Verdict},
@@ -22,29 +22,39 @@ fn is_granted(facts: &Facts<'_>, object: &impl ResourceExt) -> bool {
     object.labels().get(MIGRATE_TO) == Some(&facts.observed.names.cluster)
 }
 
+/// What is in the way of a cut-over, and its remedy.
+type Obstacle = (String, Remedy);
+
 /// Why a cut-over would fail, or would lose clients or the way back.
-pub(crate) fn find_refusal(facts: &Facts<'_>) -> Option<ConditionReason> {
+pub(crate) fn find_refusal(facts: &Facts<'_>) -> Option<Stall> {
     let problem = find_stateful_set_problem(facts)
         .or_else(|| find_service_problem(facts))
         .or_else(|| find_access_problem(facts))
         .or_else(|| find_auth_problem(facts))
         .or_else(|| find_tls_problem(facts));
-    problem.map(refusal)
+    problem.map(|(cause, remedy)| {
+        Stall::new(Reason::MigrationRefused, cause, remedy).note("The source is unchanged")
+    })
 }
 
-fn describe_missing_label(facts: &Facts<'_>, kind: &str, name: &str) -> String {
+fn describe_missing_label(facts: &Facts<'_>, kind: &str, name: &str) -> Obstacle {
     let names = &facts.observed.names;
-    format!(
-        "the operator may not change {kind}/{name}. Allow it: 'kubectl -n {} label {kind}/{name} {MIGRATE_TO}={}'",
+    let allow = format!(
+        "allow it: 'kubectl -n {} label {kind}/{name} {MIGRATE_TO}={}'",
         names.namespace, names.cluster
+    );
+    (
+        format!("the operator may not change {kind}/{name}"),
+        Remedy::Elsewhere(allow),
     )
 }
 
-fn find_stateful_set_problem(facts: &Facts<'_>) -> Option<String> {
+fn find_stateful_set_problem(facts: &Facts<'_>) -> Option<Obstacle> {
     let name = &facts.observed.spec.migrate()?.stateful_set;
     let Some(set) = &facts.observed.migration.stateful_set else {
-        return Some(format!(
-            "there is no StatefulSet {name}. Correct spec.bootstrap.migrate.statefulSet"
+        return Some((
+            format!("there is no StatefulSet {name}"),
+            Remedy::correct("spec.bootstrap.migrate.statefulSet"),
         ));
     };
     if !is_granted(facts, set) {
@@ -56,44 +66,42 @@ fn find_stateful_set_problem(facts: &Facts<'_>) -> Option<String> {
         .persistent_volume_claim_retention_policy
         .as_ref()?;
     (retention.when_scaled.as_deref() == Some("Delete")).then(|| {
-        format!(
-            "stopping the StatefulSet {name} would delete its volumes. Set its \
-             persistentVolumeClaimRetentionPolicy.whenScaled to Retain"
+        let retain =
+            Remedy::elsewhere("set its persistentVolumeClaimRetentionPolicy.whenScaled to Retain");
+        (
+            format!("stopping the StatefulSet {name} would delete its volumes"),
+            retain,
         )
     })
 }
 
-fn find_service_problem(facts: &Facts<'_>) -> Option<String> {
+fn find_service_problem(facts: &Facts<'_>) -> Option<Obstacle> {
     let source = &facts.observed.migration;
     facts.observed.spec.migrate()?.services.iter().find_map(|name| {
-        let remove = "Remove it from spec.bootstrap.migrate.services";
+        let remove = "remove it from spec.bootstrap.migrate.services";
         let Some(service) = source.services.get(name) else {
-            return Some(format!("there is no Service {name}. {remove}"));
+            return Some((format!("there is no Service {name}"), Remedy::elsewhere(remove)));
         };
         if !is_granted(facts, service) {
             return Some(describe_missing_label(facts, "service", name));
         }
         let Some(described) = describe_service(service) else {
-            return Some(format!("the Service {name} has no port {CLIENT_PORT}, and none named client. {remove}"));
+            return Some((format!("the Service {name} has no port {CLIENT_PORT}, and none named client"), Remedy::elsewhere(remove)));
         };
         if described.headless && described.port != CLIENT_PORT {
-            return Some(format!(
-                "clients of the headless Service {name} use the port {}, and Cairn has {CLIENT_PORT}. {remove}, and \
-                 give them the new endpoints",
-                described.port
-            ));
+            let port = described.port;
+            let cause = format!("clients of the headless Service {name} use the port {port}, and Cairn has {CLIENT_PORT}");
+            return Some((cause, Remedy::Elsewhere(format!("{remove}, and give them the new endpoints"))));
         }
         let error = source.pod_names.get(name)?.as_ref().err()?;
-        Some(format!(
-            "{error}. The names of the source's pods need get, create and patch for the EndpointSlice {}. 'kubectl \
-             cairn migrate' grants that",
-            pod_names_slice(name)
-        ))
+        let slice = pod_names_slice(name);
+        let cause = format!("{error}. The names of the source's pods need get, create and patch for the EndpointSlice {slice}, and on OpenShift also create for endpointslices/restricted");
+        Some((cause, Remedy::elsewhere("run 'kubectl cairn migrate' as a user with these rights, which grants them")))
     })
 }
 
 /// A NetworkPolicy may be all that guards the source.
-fn find_access_problem(facts: &Facts<'_>) -> Option<String> {
+fn find_access_problem(facts: &Facts<'_>) -> Option<Obstacle> {
     let (spec, source) = (&facts.observed.spec, &facts.observed.migration);
     if !spec.network_policy.enabled || !spec.network_policy.client_from.is_empty() {
         return None;
@@ -106,14 +114,14 @@ fn find_access_problem(facts: &Facts<'_>) -> Option<String> {
         pod.spec.as_ref()?,
         port.parse().unwrap_or(CLIENT_PORT),
     )?;
-    Some(
-        "NetworkPolicies admit only some clients to the source, and this cluster would admit all. Name them in \
-         spec.networkPolicy.clientFrom, as 'kubectl cairn migrate --dry-run' does"
-            .to_owned(),
-    )
+    let cause =
+        "NetworkPolicies admit only some clients to the source, and this cluster would admit all";
+    let remedy =
+        "name them in spec.networkPolicy.clientFrom, as 'kubectl cairn migrate --dry-run' does";
+    Some((cause.to_owned(), Remedy::elsewhere(remedy)))
 }
 
-fn find_auth_problem(facts: &Facts<'_>) -> Option<String> {
+fn find_auth_problem(facts: &Facts<'_>) -> Option<Obstacle> {
     let observed = facts.observed;
     // The follower drops a line break, and the operator and the archiver do not.
     if observed
@@ -121,37 +129,43 @@ fn find_auth_problem(facts: &Facts<'_>) -> Option<String> {
         .as_ref()
         .is_some_and(|password| password.0.ends_with('\n'))
     {
-        return Some(
-            "the password in spec.auth.rootPasswordSecretRef ends with a line break. Remove that"
-                .to_owned(),
-        );
+        let cause = "the password in spec.auth.rootPasswordSecretRef ends with a line break";
+        return Some((cause.to_owned(), Remedy::elsewhere("remove that")));
     }
     let has_auth = observed.migration.follower.as_ref()?.1.has_auth?;
     (observed.spec.auth.as_ref()?.enabled != has_auth).then(|| {
-        format!("the cut-over would switch authentication on or off. Set spec.auth.enabled to {has_auth}")
+        (
+            "the cut-over would switch authentication on or off".to_owned(),
+            Remedy::set("spec.auth.enabled", has_auth),
+        )
     })
 }
 
-fn find_tls_problem(facts: &Facts<'_>) -> Option<String> {
+fn find_tls_problem(facts: &Facts<'_>) -> Option<Obstacle> {
     let observed = facts.observed;
     let migrate = observed.spec.migrate()?;
     let uses_tls = observed.names.uses_tls;
     if migrate.client_secret_ref.is_some() && !uses_tls && observed.spec.root_password().is_none() {
-        return Some(
-            "without TLS the operator could not log in as it does at the source. Enable spec.tls"
-                .to_owned(),
-        );
+        let cause = "without TLS the operator could not log in as it does at the source";
+        return Some((cause.to_owned(), Remedy::set("spec.tls.enabled", true)));
     }
     if migrate.services.is_empty() {
         return None;
     }
     if migrate.uses_tls() != uses_tls {
-        return Some(format!(
-            "the clients of the source's Services could not connect. Create the EtcdCluster with spec.tls.enabled: {}",
+        let remedy = format!(
+            "create the EtcdCluster with spec.tls.enabled: {}",
             migrate.uses_tls()
+        );
+        return Some((
+            "the clients of the source's Services could not connect".to_owned(),
+            Remedy::Elsewhere(remedy),
         ));
     }
-    observed.migration.certificate_problem.clone()
+    Some((
+        observed.migration.certificate_problem.clone()?,
+        Remedy::correct("spec.tls"),
+    ))
 }
 
 /// Whether a Service of the source leads to the cluster already.
@@ -277,17 +291,14 @@ pub(crate) fn move_services(facts: &Facts<'_>, migration: &MigrationStatus) -> O
 }
 
 /// Reports a Service whose clients do not reach the cluster, because a step for it has failed.
-pub(crate) fn find_failure(
-    facts: &Facts<'_>,
-    migration: &MigrationStatus,
-) -> Option<ConditionReason> {
+pub(crate) fn find_failure(facts: &Facts<'_>, migration: &MigrationStatus) -> Option<Stall> {
     let failed = due_steps(facts, migration)
         .find_map(|step| facts.observed.deferred.get(step.key().as_ref()))?;
     let message = format!(
-        "clients of the old etcd do not reach this cluster: {}. This is retried",
+        "clients of the old etcd do not reach this cluster: {}",
         failed.message
     );
-    Some(ConditionReason::new(Reason::ServiceNotMoved, message))
+    Some(Stall::new(Reason::ServiceNotMoved, message, Remedy::Permit).note("This is retried"))
 }
 
 /// Reports a Service of the spec that a running cluster may not move. After a lost status, only the source's objects
@@ -295,13 +306,13 @@ pub(crate) fn find_failure(
 pub(crate) fn find_unmoved(
     facts: &Facts<'_>,
     migration: Option<&MigrationStatus>,
-) -> Option<ConditionReason> {
+) -> Option<Stall> {
     let observed = facts.observed;
     let recorded = migration.map_or(&[][..], |migration| &migration.services);
     let mut listed = observed.spec.migrate()?.services.iter();
     let name = listed.find(|name| recorded.iter().all(|service| service.name != **name))?;
 
-    let problem = match observed
+    let (problem, remedy) = match observed
         .migration
         .services
         .get(name)
@@ -312,35 +323,36 @@ pub(crate) fn find_unmoved(
             let selector: Vec<String> = labels
                 .map(|(key, value)| format!("{key}={value}"))
                 .collect();
-            format!(
-                "nothing shows that it has replaced the source. If it has, run 'kubectl -n {} set selector service {name} {}'. \
-                 Otherwise remove spec.bootstrap.migrate",
+            let remedy = format!(
+                "if it has, run 'kubectl -n {} set selector service {name} {}'. Otherwise remove spec.bootstrap.migrate",
                 observed.names.namespace,
                 selector.join(",")
+            );
+            (
+                "nothing shows that it has replaced the source".to_owned(),
+                Remedy::Elsewhere(remedy),
             )
         }
         _ => find_service_problem(facts)?,
     };
     let message = format!("clients of the old etcd do not reach this cluster: {problem}");
-    Some(ConditionReason::new(Reason::ServiceNotMoved, message))
+    Some(Stall::new(Reason::ServiceNotMoved, message, remedy))
 }
 
 /// Reports a Service that clients outside of Kubernetes no longer reach.
-pub(crate) fn find_lost_address(facts: &Facts<'_>) -> Option<ConditionReason> {
+pub(crate) fn find_lost_address(facts: &Facts<'_>) -> Option<Stall> {
     let mut services = facts.observed.migration.services.iter();
     let (name, _) =
         services.find(|(_, service)| service.annotations().contains_key(LOST_ADDRESS))?;
     let message = format!(
-        "the Service {name} was deleted with its external address, and now serves only clients in Kubernetes. Give the \
-         others an address with spec.services.client, and then remove its annotation {LOST_ADDRESS}"
+        "the Service {name} was deleted with its external address, and now serves only clients in Kubernetes"
     );
-    Some(ConditionReason::new(Reason::ServiceNotMoved, message))
-}
-
-/// A reason for which no cut-over begins.
-fn refusal(message: String) -> ConditionReason {
-    ConditionReason::new(
-        Reason::MigrationRefused,
-        format!("{message}. The source is unchanged"),
-    )
+    let remedy = format!(
+        "give the others an address with spec.services.client, and then remove its annotation {LOST_ADDRESS}"
+    );
+    Some(Stall::new(
+        Reason::ServiceNotMoved,
+        message,
+        Remedy::Elsewhere(remedy),
+    ))
 }

@@ -1,0 +1,127 @@
+//! Faults that were seen on a real Kubernetes, each as one case of the enumeration.
+
+use crate::model::{
+    enumeration::{Case, operations::Operation},
+    world::{NAMESPACE, World},
+};
+
+const AT_START: fn(&World) -> bool = |_| true;
+
+/// Lets the events happen at the first step of the operation at which `is_due` holds, `gap` ticks apart.
+fn assert_lawful(operation: &str, is_due: fn(&World) -> bool, events: &[&str], gap: u64) {
+    let recording = Operation::with_id(operation).record();
+    let step = recording
+        .steps
+        .iter()
+        .position(|step| is_due(&step.world))
+        .unwrap();
+    let events = events.iter().map(|name| (*name).to_owned()).collect();
+    Case {
+        recording: &recording,
+        step,
+        events,
+        gap,
+    }
+    .assert_lawful();
+}
+
+#[test]
+fn adoption_of_only_a_retired_pvc_keeps_it() {
+    assert_lawful(
+        "adopt-1",
+        AT_START,
+        &["delete-persistentvolumeclaims:db-1"],
+        0,
+    );
+}
+
+#[test]
+fn scale_in_keeps_the_only_intact_pvc() {
+    let has_two_voters = |world: &World| world.health().voters == 2;
+    assert_lawful(
+        "scale-in-3",
+        has_two_voters,
+        &["delete-persistentvolumeclaims:db-0"],
+        0,
+    );
+}
+
+#[test]
+fn edit_keeps_a_terminating_archive() {
+    let events = ["delete-persistentvolumeclaims:db-backup", "remove-backup"];
+    assert_lawful("rest-backups-1", AT_START, &events, 1);
+}
+
+#[test]
+fn hibernation_does_not_hide_a_failing_backup() {
+    assert_lawful("rest-backups-1", AT_START, &["fail-store", "hibernate"], 4);
+}
+
+#[test]
+fn silent_audit_collector_is_reported_and_reverted() {
+    assert_lawful("rest-plain-3", AT_START, &["silence-audit"], 0);
+}
+
+#[test]
+fn import_above_the_quota_is_not_ready() {
+    assert_lawful("import-1", AT_START, &["oversize"], 0);
+}
+
+#[test]
+fn deleted_secrets_are_no_outage() {
+    assert_lawful("rest-1", AT_START, &["delete-all-secrets"], 0);
+}
+
+#[test]
+fn full_volume_without_expansion_is_replaced() {
+    assert_lawful("rest-plain-3", AT_START, &["fill:db-1", "raise-size"], 4);
+}
+
+#[test]
+fn mistyped_class_of_the_archive_is_corrected() {
+    assert_lawful("create-1", AT_START, &["mistype-archive-class"], 0);
+}
+
+#[test]
+fn pause_during_a_restore_is_stalled() {
+    let is_stopped = |world: &World| {
+        let set = world.store.get("statefulsets", NAMESPACE, "db-0");
+        set.is_some_and(|set| set["spec"]["replicas"] == 0)
+    };
+    assert_lawful("restore-1", is_stopped, &["pause"], 0);
+}
+
+#[test]
+fn requested_replacement_behind_an_update_is_done_or_stalled() {
+    assert_lawful(
+        "update-3",
+        AT_START,
+        &["block-evictions", "replace:db-0"],
+        4,
+    );
+}
+
+#[test]
+fn upgrade_to_a_missing_image_keeps_the_archiver() {
+    assert_lawful("rest-backups-1", AT_START, &["upgrade-to-missing-image"], 0);
+}
+
+#[test]
+fn scaled_statefulset_is_reverted() {
+    assert_lawful(
+        "rest-plain-1",
+        AT_START,
+        &["edit-statefulsets:db-0:replicas"],
+        0,
+    );
+}
+
+#[test]
+fn label_that_is_added_to_a_selector_is_removed() {
+    assert_lawful(
+        "rest-plain-1",
+        AT_START,
+        &["edit-services:db-client:selector"],
+        0,
+    );
+}
