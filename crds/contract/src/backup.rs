@@ -66,6 +66,10 @@ pub struct Report {
     pub recoverable_to: Option<i64>,
     /// The archive may lack the writes of this many of the last seconds.
     pub lag_seconds: u64,
+    /// The raft index of the last entry in the archive. 0 if the archiver does not report it.
+    pub archived_index: u64,
+    /// Whether the archiver has read entries that are not in the archive yet.
+    pub has_pending_entries: bool,
     /// When the newest base of the history was taken.
     pub last_base: Option<i64>,
     /// When a test restore of the history last passed.

@@ -8,7 +8,7 @@ use std::{
 };
 
 use e2e::{
-    pages::{PAGES, blocks, command, commands, page},
+    pages::{PAGES, block, blocks, command, commands, page},
     root,
 };
 use serde_json::{Value, json};
@@ -62,6 +62,9 @@ const EXCUSED_COMMANDS: &[(&str, &str)] = &[
     ("helm uninstall", ONLY_MENTIONED),
     ("helm upgrade", ONLY_MENTIONED),
     ("kubectl delete --cascade=orphan", ONLY_MENTIONED),
+    ("kubectl cairn recover --from", ONLY_MENTIONED),
+    ("kubectl drain", ONLY_MENTIONED),
+    ("kubectl scale", ONLY_MENTIONED),
     ("kubectl describe", ONLY_MENTIONED),
     ("kubectl describe pod", ONLY_MENTIONED),
     (
@@ -161,13 +164,15 @@ fn helm_renders_documented_commands() {
 /// Finds each call in a test's source whose first two arguments are string literals: a Markdown page and a search text.
 /// Returns these pairs. Calls of `pages::yaml` and `block` are skipped, because they look up no command.
 fn command_lookups(source: &str) -> Vec<(&str, &str)> {
+    let is_skipped = |name: &str| name.ends_with("yaml") || name.ends_with("block");
+    page_lookups(source, |name| !is_skipped(name))
+}
+
+/// The same for the calls whose preceding text `is_wanted` accepts.
+fn page_lookups(source: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<(&str, &str)> {
     source
         .match_indices('(')
-        .filter(|(index, _)| {
-            !["yaml", "block"]
-                .iter()
-                .any(|name| source[..*index].ends_with(name))
-        })
+        .filter(|(index, _)| is_wanted(&source[..*index]))
         .filter_map(|(index, _)| {
             let arguments = source[index + 1..].trim_start();
             let (page, rest) = arguments.strip_prefix('"')?.split_once('"')?;
@@ -202,6 +207,10 @@ fn each_documented_command_is_run_or_excused() {
             .into_iter()
             .filter(|(page, _)| PAGES.contains(page));
         tested.extend(calls.map(|(page, search_text)| command(page, search_text)));
+        for (page, search_text) in page_lookups(&source, |name| name.ends_with("run_doc_block")) {
+            let script = block(page, "sh", search_text);
+            tested.extend(commands(&format!("```sh\n{script}```")));
+        }
     }
 
     let (make_commands, other_commands): (BTreeSet<String>, BTreeSet<String>) = PAGES

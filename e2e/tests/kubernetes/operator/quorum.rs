@@ -23,6 +23,33 @@ fn cluster_survives_volume_moves_and_quorum_loss() {
     fixture.restore_from_snapshot();
 }
 
+#[test]
+#[ignore = "about four minutes: make full SHARD=operator-quorum"]
+fn last_copy_on_a_deleted_pvc_is_kept_and_recovered() {
+    let fixture = Fixture::start();
+    fixture.install_operator();
+    fixture.install_plugin();
+    fixture
+        .try_apply(&cluster_yaml("db", "{replicas: 3}"))
+        .unwrap();
+    fixture.wait_ready_members("db", 3);
+    fixture.etcdctl("db", &["put", "known", "yes"]);
+
+    // Only the pod of db-0 still holds the data.
+    fixture.run_ok(
+        "kubectl -n prod delete pvc db-0 db-1 db-2 --wait=false && kubectl -n prod delete pod db-1-0 db-2-0",
+    );
+    fixture.wait_status("db", "the remedy", TIMEOUT * 2, |status| {
+        status["conditions"]
+            .to_string()
+            .contains("Keep a deleted PVC")
+    });
+    fixture.run_doc_block("docs/troubleshooting/lost-quorum.md", "db-0.json");
+    fixture.run_plugin("recover db --from db-0 --yes");
+    fixture.wait_ready_members("db", 3);
+    assert!(fixture.etcdctl("db", &["get", "known"]).contains("yes"));
+}
+
 impl Fixture {
     /// Local volumes cannot be expanded, so each member is replaced by one on a larger volume, while clients write. The
     /// current volumes hold 10Gi, whatever was requested.

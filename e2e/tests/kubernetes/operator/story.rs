@@ -1008,6 +1008,9 @@ impl Fixture {
             &[],
         );
         self.run_doc_command("charts/cairn-operator/README.md", "kubectl delete crd", &[]);
+        let policies =
+            self.run_doc_command("charts/cairn-operator/README.md", "policybindings", &[]);
+        assert!(policies.contains("deleted"), "{policies}");
         let pvc_table =
             self.run_doc_command("charts/cairn-operator/README.md", "kubectl get pvc", &[]);
         assert_eq!(pvc_table.matches(" db-").count(), 3, "{pvc_table}");

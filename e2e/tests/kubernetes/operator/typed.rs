@@ -32,6 +32,14 @@ impl Fixture {
         output.stdout
     }
 
+    /// Runs the whole shell block that contains `search_text`, for commands that share variables. Each must succeed.
+    pub fn run_doc_block(&self, page: &str, search_text: &str) {
+        let (work_dir, script) = (self.work_dir.path(), pages::block(page, "sh", search_text));
+        let script = format!("set -e; cd {}\n{script}", work_dir.display());
+        let output = self.k8s.script(&script).unwrap();
+        assert!(output.success, "{page}: {search_text}: {output:?}");
+    }
+
     /// Like `run_doc_command`, for a command that may fail.
     pub fn try_doc_command(
         &self,

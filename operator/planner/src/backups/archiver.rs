@@ -100,17 +100,21 @@ pub(crate) fn can_write_archive(facts: &Facts<'_>) -> bool {
 }
 
 /// How long the archiver of a hibernated cluster may take to store the last entries.
-const LAST_ENTRIES_TIMEOUT: Duration = Duration::from_mins(5);
+const LAST_ENTRIES_TIMEOUT: Duration = Duration::from_mins(3);
 
 /// Whether the archiver keeps running in hibernation: members still stop, or it may have entries that the archive lacks.
 pub(crate) fn awaits_last_entries(facts: &Facts<'_>) -> bool {
     let observed = facts.observed;
+    let has_pods = observed.members.values().any(|member| member.pod.is_some());
+    observed.spec.hibernated && (has_pods || is_storing_last_entries(facts))
+}
+
+/// Whether the archive is not yet known to have all writes from before the hibernation, and the archiver still has time.
+pub(crate) fn is_storing_last_entries(facts: &Facts<'_>) -> bool {
+    let observed = facts.observed;
     let is_in_time = writes_ended_at(observed)
         .is_none_or(|ended_at| observed.now < saturating_add(ended_at, LAST_ENTRIES_TIMEOUT));
-    let is_storing =
-        observed.backups.report.is_some() && is_in_time && !is_archive_sealed(observed);
-    observed.spec.hibernated
-        && (is_storing || observed.members.values().any(|member| member.pod.is_some()))
+    observed.backups.report.is_some() && is_in_time && !is_archive_sealed(observed)
 }
 
 /// Creates, updates or deletes the archiver's Deployment.

@@ -26,6 +26,16 @@ pub(crate) fn writes_ended_at(observed: &Observed) -> Option<Timestamp> {
     (available.status == "False").then_some(available.last_transition_time.0)
 }
 
+/// The index of the last committed entry, once only one member runs and can commit no further one.
+fn final_index(facts: &Facts<'_>) -> Option<u64> {
+    let members = facts.observed.members.iter();
+    let mut running = members.filter(|(_, member)| member.pod.is_some());
+    let (last, _) = running.next()?;
+    let is_final = running.next().is_none() && !facts.observed.has_quorum();
+    let status = facts.status_of(*last).filter(|_| is_final)?;
+    Some(status.raft_index)
+}
+
 /// Whether the status has recorded that the archive has all writes from before the hibernation.
 pub(crate) fn is_archive_sealed(observed: &Observed) -> bool {
     let stored = observed.status.condition(condition::BACKUP_HEALTHY);
@@ -83,8 +93,15 @@ impl Proof {
     pub fn of_hibernated_archive(facts: &Facts<'_>) -> Option<Self> {
         let observed = facts.observed;
         let is_complete = || {
-            let Self(complete_at) = Self::of_archive(facts, observed.backups.report.as_ref()?)?;
-            Some(writes_ended_at(observed)? <= saturating_add(complete_at, REPORT_PRECISION))
+            let report = observed.backups.report.as_ref()?;
+            if observed.members.len() > 1 {
+                return Some(report.archived_index >= final_index(facts)?);
+            }
+            // A single member commits until it stops, so no index is final. The archiver has read its journal to the end.
+            let Self(complete_at) = Self::of_archive(facts, report)?;
+            let is_current =
+                writes_ended_at(observed)? <= saturating_add(complete_at, REPORT_PRECISION);
+            Some(is_current && !report.has_pending_entries)
         };
         (is_archive_sealed(observed) || is_complete()?).then_some(Self(observed.now))
     }

@@ -2,6 +2,7 @@
 //! are scaled to zero. They keep their PVCs, bootstrap records and etcd membership, so they resume as the same members.
 
 use crate::{
+    backups::archiver::is_storing_last_entries,
     facts::{
         Facts,
         members::{
@@ -19,6 +20,7 @@ use crate::{
         leadership::step_down,
         members::{remove_from_service, start_member, stop_member},
         verdict::Verdict,
+        wait::Awaited,
     },
 };
 
@@ -109,12 +111,38 @@ fn hibernate(facts: &Facts<'_>) -> Option<Verdict> {
         return None;
     }
 
-    let mut members = observed.members.iter();
-    let stop = members.find_map(|(number, member)| stop_verdict(facts, *number, member));
+    let last = member_for_archiver(facts);
+    let mut others = (observed.members.iter()).filter(|(number, _)| Some(**number) != last);
+    let stop = others.find_map(|(number, member)| stop_verdict(facts, *number, member));
+    let stop = stop.or(last.map(|_| {
+        let message = "the last member runs until the archiver has stored its last writes";
+        Verdict::wait(Awaited::Backup, Reason::Stopping, message)
+    }));
     Some(
         stop.unwrap_or(Verdict::without_reason(Step::Rest))
             .with(StatusChange::Operation(None)),
     )
+}
+
+/// The member that stops last, so that the archiver can read all entries from it, and the operator their last index. Only
+/// the leader is sure to know which entries are committed.
+fn member_for_archiver(facts: &Facts<'_>) -> Option<i64> {
+    let members = &facts.observed.members;
+    let running = members.values().filter(|member| member.pod.is_some());
+    let commits_alone = running.count() == 1 && facts.observed.has_quorum();
+    if members.len() == 1 || commits_alone || !is_storing_last_entries(facts) {
+        return None;
+    }
+    let progress = |(number, member): (&i64, &ObservedMember)| {
+        live_stateful_set(member).filter(|set| !set.stopped)?;
+        // A member that has just lost its quorum may miss one request for its status.
+        member.pod.as_ref()?;
+        let status = facts.status_of(*number);
+        let progress = status.map(|status| (status.leader == status.member_id, status.raft_index));
+        Some((progress, *number))
+    };
+    let (_, number) = members.iter().filter_map(progress).max()?;
+    Some(number)
 }
 
 /// Whether this member can be stopped while the others go on serving.

@@ -12,6 +12,7 @@ use planner::{
     observed::{Observed, member::Volume, pod::parse_pod},
     plan::plan,
     status::unobserved::unobserved_status,
+    step::Step,
 };
 use serde_json::{from_value, json};
 
@@ -231,6 +232,38 @@ fn hibernated_archive_needs_the_last_writes() {
             condition(&with_stable_status(observed), "BackupHealthy"),
             expected
         );
+    }
+}
+
+#[test]
+fn last_member_runs_until_the_archive_has_its_entries() {
+    for (missing_entries, minutes, expected, is_stopped) in [
+        (0, 0, "True/Hibernated", true),
+        (1, 0, "Unknown/Hibernated", false),
+        (1, 4, "Unknown/Hibernated", true),
+    ] {
+        let mut observed = healthy_cluster(3);
+        (observed.spec.hibernated, observed.member_list) = (true, None);
+        observed.spec.backup = from_value(json!({ "volume": { "claimName": "archive" } })).unwrap();
+        observed.backups.unreadable = Some("no step for backups comes first".into());
+        for (number, member) in &mut observed.members {
+            member.write = None;
+            if *number != 0 {
+                (member.pod, member.response) = (None, None);
+                member.stateful_set.as_mut().unwrap().stopped = true;
+            }
+        }
+        let last = observed.members[&0].response.clone().unwrap().unwrap();
+        // By its clock, the archiver is up to date in each case.
+        observed.backups.report = Some(Report {
+            archived_index: last.raft_index - missing_entries,
+            ..Report::default()
+        });
+        let mut observed = with_stable_status(observed);
+        observed.now += SignedDuration::from_mins(minutes);
+        let observed = with_stable_status(observed);
+        assert_eq!(condition(&observed, "BackupHealthy"), expected);
+        assert_eq!(matches!(plan(&observed).step, Step::Set(_)), is_stopped);
     }
 }
 

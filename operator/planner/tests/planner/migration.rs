@@ -166,7 +166,8 @@ fn run(observed: &mut Observed, limit: usize) -> Vec<&'static str> {
                 steps.push(step.name());
             }
             // The pods end while the planner waits.
-            Step::Wait(_) if observed.migration.source_replicas() == 0
+            Step::Wait(_)
+                if observed.migration.source_replicas() == 0
                     && observed.migration.pods.pop().is_some() => {}
             _ => return steps,
         }

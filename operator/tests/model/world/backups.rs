@@ -14,8 +14,8 @@ use planner::{
 use serde_json::{Value, json};
 
 use crate::model::world::{
-    Cluster, Disk, NAMESPACE, World, bucket::Bucket, kubelets::flag_value, pvcs_of, string_of,
-    version::ClusterVersion,
+    Cluster, Disk, NAMESPACE, World, bucket::Bucket, kubelets::flag_value, members::COMMIT_INDEX,
+    pvcs_of, string_of, version::ClusterVersion,
 };
 
 /// A time that no archive covers.
@@ -335,6 +335,7 @@ impl World {
     pub(super) fn backup_report(&self) -> Report {
         let now = Some(self.now().as_millisecond());
         let lag_seconds = self.archive_lag_seconds();
+        let is_behind = self.truth.is_some() && self.count_unarchived_writes() > 0;
         let is_cut_off = self.truth.is_some() && self.serving_cluster().is_none();
         let problem = |reason: &str| Problem {
             reason: reason.to_owned(),
@@ -361,6 +362,7 @@ impl World {
             recoverable_from: self.archive.bases.last().map(|base| base.taken),
             recoverable_to: now.map(|now| now - 1000 * lag_seconds.cast_signed()),
             lag_seconds,
+            archived_index: COMMIT_INDEX - u64::from(is_behind),
             listed: now,
             bases: self.archive.bases.clone(),
             last_base: self.archive.bases.first().map(|base| base.taken),

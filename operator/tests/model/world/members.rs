@@ -27,7 +27,7 @@ const HASH_TICKS: u64 = 3;
 const CATCH_UP_TICKS: u64 = 3;
 
 /// The commit index of a member that has caught up.
-const COMMIT_INDEX: u64 = 100;
+pub(super) const COMMIT_INDEX: u64 = 100;
 /// The commit index of a member that lacks the last few entries.
 const SHORT_LOG_INDEX: u64 = 95;
 /// The commit index of a learner that is far behind.

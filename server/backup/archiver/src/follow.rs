@@ -28,6 +28,9 @@ use super::{
 /// Maximum delay between two attempts. Members keep their log only for a limited time.
 const MAX_BACKOFF: Duration = Duration::from_secs(8);
 
+/// How long entries wait for their upload while the archiver looks for another member.
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// How far the log is archived.
 #[derive(Clone, Debug)]
 pub(super) struct ArchivePosition {
@@ -162,6 +165,7 @@ impl JournalArchiver {
         response: FollowResponse,
     ) -> anyhow::Result<Option<JournalStream>> {
         self.pending.append(response.entries)?;
+        self.status.lock().report.has_pending_entries |= self.pending.first_entry_at.is_some();
         for moment in response.moments {
             self.status.lock().member_time_ms = Some(moment.until);
             // Each response repeats the last moment, and each journal begins with one that may be archived already.
@@ -208,12 +212,12 @@ impl JournalArchiver {
     /// history.
     async fn reopen(&mut self) -> anyhow::Result<JournalStream> {
         // Times that arrive after the upload of their entries are archived only with the next write. So another member
-        // may supply them until that upload is due.
-        if self.upload.is_none()
-            && self.pending.lacks_times()
-            && let Some(deadline) = self.pending.deadline()
-            && let Ok(Ok(journal)) = timeout_at(deadline, self.continue_history()).await
-        {
+        // may supply them until that upload is due. A slow store must not keep the archiver from the next member either,
+        // which may stop soon.
+        let lacks_times = self.upload.is_none() && self.pending.lacks_times();
+        let deadline = self.pending.deadline().filter(|_| lacks_times);
+        let deadline = deadline.unwrap_or_else(|| Instant::now() + SWITCH_TIMEOUT);
+        if let Ok(Ok(journal)) = timeout_at(deadline, self.continue_history()).await {
             return Ok(journal);
         }
 
@@ -306,6 +310,8 @@ impl JournalArchiver {
         let mut state = self.status.lock();
         state.log_objects += 1;
         let report = &mut state.report;
+        report.archived_index = name.last.index;
+        report.has_pending_entries = self.pending.first_entry_at.is_some();
         if timestamps_resumed {
             report.recoverable_from = report
                 .recoverable_from
@@ -358,6 +364,7 @@ fn report_history(status: &Status, resumed: &ResumedHistory) {
         .report
         .cluster_id
         .clone_from(&resumed.history.cluster_id);
+    state.report.archived_index = resumed.log_end.last.index;
     state.report.recoverable_from = None;
     state.report.recoverable_to = None;
     if let Some(last) = resumed.gap_after {
