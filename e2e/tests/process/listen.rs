@@ -14,7 +14,7 @@ use e2e::{
 };
 use proto::etcdserverpb::{PutRequest, kv_client::KvClient};
 
-/// The server's limit of open files. Clients may use three eighths of it.
+/// The server's limit of open files. Clients may use 150 of them.
 const MAX_OPEN_FILES: u64 = 400;
 /// The number of puts with large values. They fill about sixty log segments.
 const WRITES: usize = 200;

@@ -3,6 +3,7 @@
 //! throughout.
 
 mod early;
+mod fleets;
 pub(crate) mod frames;
 mod pings;
 mod streams;
@@ -68,12 +69,12 @@ const DISCONNECT_DELAY: Duration = Duration::from_secs(1);
 const ZERO_WINDOW: u32 = 0;
 
 const MIB: usize = 1 << 20;
-/// A memory budget of 512 MiB for clients. The constants below are its shares.
+/// A memory budget of 512 MiB for clients. The constants below are what one client can take of it.
 const MEMORY_FLAG: &str = "--cairn-client-memory-bytes=536870912";
-const LIST_BUDGET: usize = 128 * MIB;
-const RESPONSE_BUDGET: usize = 128 * MIB;
+const RESPONSE_BUDGET: usize = 364 * MIB;
+const STANDING_BUDGET: usize = 336 * MIB;
 const SMALL_RESPONSE_BUDGET: usize = 128 * MIB;
-const REQUEST_BUDGET: usize = 192 * MIB;
+const REQUEST_BUDGET: usize = 224 * MIB;
 const EVENT_BUDGET: usize = 64 * MIB;
 /// Additional memory that the process may use: caches, memtables, and freed pages that the allocator retains. This
 /// varies by about 150 MiB between runs. Without bounds the process would use gigabytes.
@@ -579,8 +580,11 @@ async fn waiters_with_long_keys_leave_memory_for_others() {
     let flags = ["--unsafe-no-fsync", "--cairn-client-memory-bytes=67108864"];
     let server = Server::start(Kind::Cairn, folder.path(), &flags);
     let url = server.url();
-    // The watchers of one client may count for 24 MiB of the 64 MiB budget, and a key counts four times.
-    assert_eq!(watches_of_long_keys(url).await, 6);
+    // One client may keep 42 MiB of the 64 MiB budget. A key counts four times, and the buffer of its stream once.
+    assert_eq!(watches_of_long_keys(url).await, 10);
+    let other_folder = tempfile::tempdir().unwrap();
+    let server = Server::start(Kind::Cairn, other_folder.path(), &flags);
+    let url = server.url();
     let lock = |name_bytes: usize| {
         let mut lock = LockClient::new(channel(url));
         let request = LockRequest {
@@ -590,9 +594,8 @@ async fn waiters_with_long_keys_leave_memory_for_others() {
         async move { lock.lock(request).await }
     };
     lock(LONG_NAME_BYTES).await.unwrap();
-    // Three sixteenths are for lock waiters, and 9 MiB of that for one client. Each one holds the name of its queue and
-    // its own key.
-    let max_waiters = (9 * MIB).div_ceil(2 * LONG_NAME_BYTES);
+    // Each waiter holds the name of its queue and its own key.
+    let max_waiters = 42 * MIB / (2 * LONG_NAME_BYTES);
     let mut waiters = JoinSet::new();
     for _ in 0..max_waiters + 10 {
         waiters.spawn(lock(LONG_NAME_BYTES));
@@ -646,9 +649,7 @@ async fn memory_is_bounded_under_hostile_clients() {
         server,
         exceeded: Vec::new(),
     };
-    // A long response exists in up to three copies while it grows and is encoded. A row adds about 50 bytes to a value.
-    let list_copies = 3 * std::thread::available_parallelism().unwrap().get().max(2);
-    let list_bound = LIST_BUDGET + list_copies * KEY_COUNT * (VALUE_BYTES + 50) + OVERHEAD_BYTES;
+    let list_bound = RESPONSE_BUDGET + OVERHEAD_BYTES;
     measured.check("ten lists", list_bound, ten_lists).await;
     measured
         .check("unread lists", list_bound, unread_lists)
@@ -656,10 +657,9 @@ async fn memory_is_bounded_under_hostile_clients() {
     measured
         .check("long answers to writes", list_bound, long_answers_to_writes)
         .await;
-    // Each stream has one more chunk ready in addition to the one that is accounted for.
-    let page_bound = 2 * RESPONSE_BUDGET + OVERHEAD_BYTES;
+
     measured
-        .check("unread pages", page_bound, unread_pages)
+        .check("unread pages", list_bound, unread_pages)
         .await;
     let small_response_bound = SMALL_RESPONSE_BUDGET + OVERHEAD_BYTES;
     measured
@@ -688,7 +688,7 @@ async fn memory_is_bounded_under_hostile_clients() {
     measured
         .check(
             "watches of long keys",
-            EVENT_BUDGET + OVERHEAD_BYTES,
+            STANDING_BUDGET + OVERHEAD_BYTES,
             long_keys,
         )
         .await;

@@ -26,9 +26,9 @@ use proto::etcdserverpb::{
 use self::{neighbour::Neighbour, plan::Plan, quiet::QuietClient};
 
 const MIB: usize = 1 << 20;
-/// The memory of the member's container. A quarter of it is for clients, as by default.
+/// The memory of the member's container. Half of it is for clients, as by default.
 const MEMORY_CAP: usize = 1024 * MIB;
-const MEMORY_FLAG: &str = "--cairn-client-memory-bytes=268435456";
+const MEMORY_FLAG: &str = "--cairn-client-memory-bytes=536870912";
 /// The limits of `docs/kubernetes/control-planes.md`. Half of the rounds have none.
 const LIMITS: &str = r#"{"fairShare": {}, "clients": [{"name": "tenant-*", "keyPrefix": "/{user}/",
     "storedBytes": "200Mi", "requestsPerSecond": 500, "burst": 50, "bytesPerSecond": "50Mi",

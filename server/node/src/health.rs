@@ -307,7 +307,9 @@ pub(crate) async fn ask(shared: &Shared, id: u64, limit: Duration) -> Option<Ans
                 .map_or(Answer::NoReport, Answer::Report),
         ),
         Err(error) => {
-            (error.is_refused && shared.transport()?.has_hung_up(id)).then_some(Answer::Down)
+            let transport = shared.transport()?;
+            let is_down = error.is_refused && transport.has_hung_up(id) && !transport.was_reset(id);
+            is_down.then_some(Answer::Down)
         }
     }
 }

@@ -77,7 +77,7 @@ impl Core {
         let (to_sweeper, sweep) = unbounded();
 
         let authenticator = auth::Authenticator::from_config(config, self.machine.tokens())?;
-        let budget = Budget::new(config.client_memory_bytes);
+        let budget = Budget::with_connections(config.client_memory_bytes, listen::max_clients());
         let shared = Arc::new(Shared::new(SharedParts {
             settings: self.settings,
             site: self.site,

@@ -1,10 +1,10 @@
-//! Runs reads. Small ones run in the caller's task. Others run on blocking threads, each with a `ReadTurn`: a permit of
-//! the memory budget that limits the size of the response.
+//! Runs reads. Small ones run in the caller's task. Others run on blocking threads, and reserve the memory of their
+//! response as they go.
 
 use std::{ops::ControlFlow, sync::Arc};
 
 use api::Caller;
-use budget::{Client, LARGE_RESPONSE_BYTES, ReadTurn};
+use budget::{BuiltResponse, Client, LARGE_RESPONSE_BYTES, ReadMemory};
 use bytes::Bytes;
 use mvcc::ReadBudget;
 use process::priority::in_background;
@@ -31,6 +31,11 @@ const RESPONSE_BYTES_PER_KEY: u64 = 256;
 /// A read of the store whose response may be large.
 pub(super) trait Read: Send + Sized + 'static {
     type ReadResponse: ReadResponse;
+
+    /// How often the response is in memory while it is encoded.
+    const COPIES: usize = 2;
+    /// Whether it is the next part of a stream.
+    const IS_PART: bool = false;
 
     /// Reads a state. Fails with `TooLong` beyond the budget.
     fn read(
@@ -64,7 +69,7 @@ pub(super) trait ReadResponse: Send + Sized + 'static {
     fn byte_count(&self) -> usize;
 
     /// Keeps the memory permit until the response reaches its connection. A type that cannot hold it drops it.
-    fn with_guard(self, _memory_permit: ReadTurn) -> Self {
+    fn with_guard(self, _memory_permit: BuiltResponse) -> Self {
         self
     }
 }
@@ -92,6 +97,8 @@ impl ReadRequest for RangeRequest {
 impl Read for RangeRequest {
     type ReadResponse = framed::RangeResponse;
 
+    const COPIES: usize = 1;
+
     fn read(
         &self,
         state: &Published<Snapshot>,
@@ -106,7 +113,7 @@ impl ReadResponse for framed::RangeResponse {
         self.kvs.byte_len()
     }
 
-    fn with_guard(mut self, memory_permit: ReadTurn) -> Self {
+    fn with_guard(mut self, memory_permit: BuiltResponse) -> Self {
         self.kvs = self.kvs.with_guard(memory_permit);
         self
     }
@@ -155,12 +162,14 @@ pub(super) struct Chunk(pub RangeRequest);
 impl Read for Chunk {
     type ReadResponse = RangeResponse;
 
+    const IS_PART: bool = true;
+
     fn read(
         &self,
         state: &Published<Snapshot>,
         budget: ReadBudget,
     ) -> Result<RangeResponse, mvcc::Error> {
-        state.view.range_within(&self.0, budget.remaining())
+        state.view.range_within(&self.0, budget)
     }
 }
 
@@ -229,9 +238,9 @@ impl NodeBackend {
         mut state: Arc<Published<Snapshot>>,
     ) -> Result<R::ReadResponse, Error> {
         let (budget, client) = (&self.shared().budget, caller.client());
-        let mut turn = budget.begin_read(client).await.map_err(too_many_requests)?;
+        let mut memory = budget.begin_read(client, R::IS_PART);
         loop {
-            (request, turn) = match self.read_in_turn(client, request, state, turn).await? {
+            (request, memory) = match self.attempt_read(client, request, state, memory).await? {
                 ControlFlow::Break(response) => return Ok(response),
                 ControlFlow::Continue(repetition) => repetition,
             };
@@ -249,65 +258,54 @@ impl NodeBackend {
         mut request: R,
     ) -> Result<R::ReadResponse, Error> {
         let budget = &self.shared().budget;
-        let mut turn = budget.begin_read(client).await.map_err(too_many_requests)?;
+        let mut memory = budget.begin_read(client, R::IS_PART);
         loop {
             let state = self.shared().published.load_full();
-            (request, turn) = match self.read_in_turn(client, request, state, turn).await? {
+            (request, memory) = match self.attempt_read(client, request, state, memory).await? {
                 ControlFlow::Break(response) => return Ok(response),
                 ControlFlow::Continue(repetition) => repetition,
             };
         }
     }
 
-    /// Reads on a blocking thread. If the response does not fit in the memory budget, it is dropped, and the turn to
-    /// repeat the read is returned when there is enough memory. No engine snapshot is held during that wait.
-    async fn read_in_turn<R: Read>(
+    /// Reads on a blocking thread. If the response does not fit in the memory budget, it is dropped, and the memory to
+    /// repeat the read is returned when there is enough. No engine snapshot is held during that wait.
+    async fn attempt_read<R: Read>(
         &self,
         client: Client,
         request: R,
         state: Arc<Published<Snapshot>>,
-        turn: ReadTurn,
-    ) -> Result<ControlFlow<R::ReadResponse, (R, ReadTurn)>, Error> {
+        memory: ReadMemory,
+    ) -> Result<ControlFlow<R::ReadResponse, (R, ReadMemory)>, Error> {
         let budget = &self.shared().budget;
-        // A read that looks large gives up early, unless large ones wait for memory: the guess may be wrong.
+        let thread = budget.take_read_thread(client).await;
+        let memory = Arc::new(memory);
+        let read_memory = Arc::clone(&memory);
         let read_budget =
-            if !turn.is_large() && budget.admits_response(client, LARGE_RESPONSE_BYTES) {
-                ReadBudget::tentative(turn.max_bytes())
-            } else {
-                ReadBudget::new(turn.max_bytes())
-            };
-        // If the caller disconnects, the read continues and keeps its turn until it ends.
-        let read = tokio::task::spawn_blocking(move || {
-            let read = move |request: R| {
+            ReadBudget::reserving(budget.max_response_bytes() / R::COPIES, move |bytes| {
+                read_memory.try_reserve(R::COPIES * bytes)
+            });
+        // If the caller disconnects, the read continues and keeps its thread and its memory until it ends.
+        let read = thread.map_err(too_many_requests)?.spawn_blocking(move || {
+            in_background("long-read", move || {
                 let response = request.read(&state, read_budget);
                 (request, response)
-            };
-            let (request, response) = if turn.is_large() {
-                in_background("long-read", || read(request))
-            } else {
-                read(request)
-            };
-            (request, turn, response)
+            })
         });
-        let (request, turn, response) = read.await.map_err(|_| Error::Stopped)?;
+        let (request, response) = read.await.map_err(|_| Error::Stopped)?;
 
         let needed_bytes = match response {
-            Ok(response) => match budget.finish_read(turn, response.byte_count()).await {
-                Some(turn) => return Ok(ControlFlow::Break(response.with_guard(turn))),
-                // The response does not fit in the budget.
-                None => response.byte_count(),
-            },
-            // The response is too large for this turn, so wait for one that allows large responses.
-            Err(mvcc::Error::TooLong) if !turn.is_large() => {
-                drop(turn);
-                LARGE_RESPONSE_BYTES
+            Ok(response) => {
+                let built = budget.finish_read(&memory, response.byte_count());
+                return Ok(ControlFlow::Break(response.with_guard(built)));
             }
+            Err(mvcc::Error::TooLong) => memory.discard().ok_or(Error::ResponseTooLarge)?,
             Err(error) => return self.map_store_error(Err(error)),
         };
-        let turn = budget.wait_to_repeat_read(client, needed_bytes).await;
+        let memory = budget.wait_to_read(client, needed_bytes).await;
         Ok(ControlFlow::Continue((
             request,
-            turn.map_err(too_many_requests)?,
+            memory.map_err(too_many_requests)?,
         )))
     }
 

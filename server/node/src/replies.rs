@@ -1,7 +1,7 @@
 //! Counts the response to a write from the moment it is applied. The apply thread waits for no client, and can make
 //! responses faster than connections take them.
 
-use budget::{Budget, Client, Held};
+use budget::{Budget, BuiltResponse, Client};
 use bytes::Bytes;
 use prost::Message;
 use proto::{
@@ -13,7 +13,7 @@ use state::Reply;
 /// A key of a response. The generated messages have no other place for a guard.
 struct CountedKey {
     key: Bytes,
-    _held: Held,
+    _held: BuiltResponse,
 }
 
 impl AsRef<[u8]> for CountedKey {
@@ -76,8 +76,8 @@ mod tests {
         let mut reply = original.clone();
         count_until_dropped(&budget, client, &mut reply);
         assert_eq!(reply, original);
-        assert_eq!(budget.max_write_response_bytes(client) / MIB, 23);
+        assert_eq!(budget.max_write_response_bytes() / MIB, 15);
         drop(reply);
-        assert_eq!(budget.max_write_response_bytes(client), 64 * MIB);
+        assert_eq!(budget.max_write_response_bytes() / MIB, 40);
     }
 }

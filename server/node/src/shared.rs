@@ -400,8 +400,8 @@ impl Shared {
 
     /// The most bytes of the response to a request; `None` if it has no waiter.
     pub fn response_limit(&self, id: u64) -> Option<usize> {
-        let client = self.reply_waiters.lock().get(&id)?.1;
-        Some(self.budget.max_write_response_bytes(client))
+        self.is_awaited(id)
+            .then(|| self.budget.max_write_response_bytes())
     }
 
     /// How many requests wait for their reply.

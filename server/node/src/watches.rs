@@ -11,7 +11,7 @@ use api::{
     Caller,
     backend::{PERMISSION_DENIED, WatchHandle, WatchPermit},
 };
-use budget::{Held, MIN_COUNTED_BYTES};
+use budget::{BuiltResponse, Held, MIN_COUNTED_BYTES};
 use bytes::Bytes;
 use mvcc::{Changes, View};
 use parking_lot::{Mutex, MutexGuard};
@@ -90,7 +90,7 @@ impl Watches {
         let events = match locked.hub.demand(changes) {
             Demand::History => {
                 locked.hub.publish_in_history(changes, view.revision());
-                self.wake_catch_up_task(&locked);
+                self.wake_catch_up_task(&mut locked);
                 return Ok(());
             }
             Demand::Nothing => Vec::new(),
@@ -122,7 +122,7 @@ impl Watches {
     pub fn resync_after_snapshot(&self, revision: i64) {
         let mut locked = self.state.lock();
         locked.hub.resync_after_snapshot(revision);
-        self.wake_catch_up_task(&locked);
+        self.wake_catch_up_task(&mut locked);
     }
 
     /// Sets the interval of progress notifications for new streams.
@@ -159,7 +159,7 @@ impl Watches {
         self.state.lock().hub.gauges()
     }
 
-    fn wake_catch_up_task(&self, locked: &HubState) {
+    fn wake_catch_up_task(&self, locked: &mut HubState) {
         if locked.hub.can_catch_up() {
             self.catch_up_signal.notify_one();
         }
@@ -179,6 +179,7 @@ pub(crate) struct WatchStream {
     shared: Arc<Shared>,
     caller: Caller,
     stream_id: StreamId,
+    _memory: Held,
     notify: Arc<Notify>,
     /// The timer for progress notifications.
     progress_timer: Interval,
@@ -188,6 +189,8 @@ pub(crate) struct WatchStream {
     watched_ranges: HashMap<i64, WatchedRange>,
     /// The state of the auth store (enabled, revision) at the last check of all watchers.
     checked_auth_state: Option<(bool, u64)>,
+    /// The watchers that were created since then.
+    unchecked: Vec<i64>,
     /// The revision of the store when the stream was opened.
     first_revision: i64,
 }
@@ -206,6 +209,7 @@ impl WatchStream {
         progress_timer.set_missed_tick_behavior(MissedTickBehavior::Skip);
         Self {
             shared: Arc::clone(shared),
+            _memory: shared.budget.hold_watch_stream(caller.client()),
             caller,
             stream_id,
             notify,
@@ -213,6 +217,7 @@ impl WatchStream {
             trace_spans: HashMap::new(),
             watched_ranges: HashMap::new(),
             checked_auth_state: None,
+            unchecked: Vec::new(),
             first_revision: shared.published.load().view.revision(),
         }
     }
@@ -228,12 +233,12 @@ impl WatchStream {
         let published = self.shared.published.load();
         let auth = &published.auth;
         let auth_state = Some((auth.is_enabled(), auth.revision()));
-        if self.checked_auth_state == auth_state {
-            return;
+        let mut revoked = std::mem::take(&mut self.unchecked);
+        if std::mem::replace(&mut self.checked_auth_state, auth_state) != auth_state {
+            revoked = self.watched_ranges.keys().copied().collect();
         }
-        self.checked_auth_state = auth_state;
 
-        let is_revoked = |(_, range): &(&i64, &WatchedRange)| {
+        let is_revoked = |range: &WatchedRange| {
             let user = AuthInfo {
                 username: range.user.to_string(),
                 revision: auth.revision(),
@@ -248,12 +253,7 @@ impl WatchStream {
                     .check_read(&user, &range.key, &range.range_end)
                     .is_err()
         };
-        let revoked: Vec<i64> = self
-            .watched_ranges
-            .iter()
-            .filter(is_revoked)
-            .map(|(id, _)| *id)
-            .collect();
+        revoked.retain(|id| self.watched_ranges.get(id).is_some_and(is_revoked));
         drop(published);
 
         for id in revoked {
@@ -269,7 +269,7 @@ impl WatchStream {
         let watches = &self.shared.watches;
         let mut locked = watches.state.lock();
         let result = action(&mut locked.hub);
-        watches.wake_catch_up_task(&locked);
+        watches.wake_catch_up_task(&mut locked);
         drop(locked);
         self.notify.notify_one();
         result
@@ -287,7 +287,7 @@ impl WatchStream {
     }
 
     /// Waits for memory budget for the encoded copy of the queued responses. `None` if no reservation is needed.
-    async fn reserve_budget(&self) -> Option<Held> {
+    async fn reserve_budget(&self) -> Option<BuiltResponse> {
         let (budget, client) = (&self.shared.budget, self.caller.client());
         if budget.admits_response(client, MIN_COUNTED_BYTES) {
             return None;
@@ -305,7 +305,7 @@ impl WatchStream {
         let mut locked = watches.state.lock();
         let responses = locked.hub.take(self.stream_id, MAX_TAKE_BYTES)?;
         // A stream that was full may accept events again.
-        watches.wake_catch_up_task(&locked);
+        watches.wake_catch_up_task(&mut locked);
         Some(responses)
     }
 }
@@ -321,8 +321,8 @@ impl WatchHandle for WatchStream {
                 range_end: request.range_end.clone(),
             };
             self.watched_ranges.insert(id, range);
-            // Force another permission check, because users or roles may have changed since the first one.
-            self.checked_auth_state = None;
+            // Users or roles may have changed since the first check.
+            self.unchecked.push(id);
         }
         // As in etcd, only a watcher that was created gets a span.
         let span = child_spans::watch(&request);
@@ -380,7 +380,7 @@ impl WatchHandle for WatchStream {
                 let bytes = responses.iter().map(|response| response.events.byte_len());
                 self.shared
                     .budget
-                    .hold_events(self.caller.client(), bytes.sum())
+                    .hold_response(self.caller.client(), bytes.sum())
             });
             // Attach the reservation to the last response, so that it lasts until that response is sent.
             if let (Some(reservation), Some(last)) = (reservation, responses.last_mut()) {

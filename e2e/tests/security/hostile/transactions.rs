@@ -58,7 +58,7 @@ async fn operations_are_counted_before_they_are_decoded() {
     let refusal = kv.txn(nested(&[16, 16, 16])).await.unwrap_err();
     assert_eq!(refusal.message(), TOO_MANY_OPERATIONS);
 
-    // Two of them fill their client's share of the budget, so the others are refused meanwhile.
+    // A few of them fill their client's share of the budget, so the others are refused meanwhile.
     let calls = (0..30).map(|_| async { kv.clone().txn(largest.clone()).await.err() });
     for refusal in join_all(calls).await.into_iter().flatten() {
         assert_eq!(refusal.message(), TOO_MANY_REQUESTS);

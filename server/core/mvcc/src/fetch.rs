@@ -27,11 +27,15 @@ const MAX_SCANNED_DISTANCE: i64 = if cfg!(test) { 8 } else { 16 };
 /// A scan steps to a version that is at most this many changes away, and seeks to others.
 const MAX_STEPS: i64 = 6;
 
+/// Reserves memory for a response of this many bytes in all. Returns false if there is none.
+type Reserve = Box<dyn Fn(usize) -> bool + Send>;
+
 /// How many bytes one read may return, and how many rows it fetches at once.
-#[derive(Debug)]
 pub struct ReadBudget {
+    limit: usize,
     remaining: Cell<usize>,
-    is_tentative: bool,
+    reserve: Option<Reserve>,
+    reserved: Cell<usize>,
     rows_per_fetch: Cell<usize>,
 }
 
@@ -39,25 +43,40 @@ impl ReadBudget {
     /// A budget of about `bytes` bytes of rows.
     pub fn new(bytes: usize) -> Self {
         Self {
+            limit: bytes,
             remaining: Cell::new(bytes),
-            is_tentative: false,
+            reserve: None,
+            reserved: Cell::new(0),
             rows_per_fetch: Cell::new(SAMPLE_ROWS),
         }
     }
 
-    /// The same for a caller that repeats a read with a larger budget after [`Error::TooLong`]. The read then already
-    /// fails when its first rows suggest that it is too long, which saves most of the first attempt.
-    pub fn tentative(bytes: usize) -> Self {
+    /// The same for a read that calls `reserve` before it takes more memory, and fails with [`Error::TooLong`] if that
+    /// refuses. It asks as soon as its first rows suggest its size, so little of its work is lost.
+    pub fn reserving(bytes: usize, reserve: impl Fn(usize) -> bool + Send + 'static) -> Self {
         Self {
-            is_tentative: true,
+            reserve: Some(Box::new(reserve)),
             ..Self::new(bytes)
         }
     }
 
     /// Announces that the read will probably spend this many more bytes.
     pub(crate) fn expect(&self, bytes: usize) -> Result<(), Error> {
-        if self.is_tentative && bytes > self.remaining() {
-            return Err(Error::TooLong);
+        self.reserve_in_all(self.spent().saturating_add(bytes))
+    }
+
+    fn spent(&self) -> usize {
+        self.limit - self.remaining()
+    }
+
+    fn reserve_in_all(&self, bytes: usize) -> Result<(), Error> {
+        if let Some(reserve) = &self.reserve
+            && bytes.min(self.limit) > self.reserved.get()
+        {
+            // With a margin, so that not each row asks.
+            let bytes = bytes.saturating_add(bytes / 8).min(self.limit);
+            reserve(bytes).then_some(()).ok_or(Error::TooLong)?;
+            self.reserved.set(bytes);
         }
         Ok(())
     }
@@ -70,7 +89,7 @@ impl ReadBudget {
     pub(crate) fn spend(&self, bytes: usize) -> Result<(), Error> {
         let remaining = self.remaining.get().checked_sub(bytes);
         self.remaining.set(remaining.ok_or(Error::TooLong)?);
-        Ok(())
+        self.reserve_in_all(self.spent())
     }
 
     /// How many versions should be fetched next, by the size of the last ones.

@@ -292,17 +292,16 @@ impl<S: Read> View<S> {
         self.reader().range(request)
     }
 
-    /// Answers a range. Reads at most about `max_bytes`.
+    /// Answers a range within a budget.
     ///
     /// # Errors
     /// As [`View::range`], and [`Error::TooLong`].
     pub fn range_within(
         &self,
         request: &RangeRequest,
-        max_bytes: usize,
+        budget: ReadBudget,
     ) -> Result<RangeResponse, Error> {
-        self.bounded_reader(ReadBudget::new(max_bytes))
-            .range(request)
+        self.bounded_reader(budget).range(request)
     }
 
     /// Answers a range with its KeyValues in their wire format, for a server to send.

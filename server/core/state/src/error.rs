@@ -139,7 +139,7 @@ errors! {
     NotProposed, DeadlineExceeded, "context deadline exceeded";
     // Only Cairn sends these. They have gRPC's code for an oversized message, so clients do not retry.
     ResponseTooLarge, ResourceExhausted, "cairn: the response is larger than the server's memory for clients; read the keys in pages, or raise --cairn-client-memory-bytes";
-    KeptValuesTooLarge, ResourceExhausted, "cairn: the values that the transaction keeps (ignore_value) are larger than a quarter of the server's memory for clients; split it, or raise --cairn-client-memory-bytes";
+    KeptValuesTooLarge, ResourceExhausted, "cairn: the values that the transaction keeps (ignore_value) are too large for the server's memory for clients; split it, or raise --cairn-client-memory-bytes";
     AppliedWithoutResponse, ResourceExhausted, "cairn: the request was applied, but its response is larger than the server's memory for clients; return fewer keys, or raise --cairn-client-memory-bytes";
     // These have the code with which clients try another endpoint. The request had no effect.
     Standby, Unavailable, "cairn: this is a standby, which serves only serializable reads and watches";

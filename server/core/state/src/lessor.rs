@@ -86,6 +86,8 @@ pub struct Lessor {
     checkpoints_enabled: bool,
     /// Whether this member is the leader. etcd calls the leader's lessor the primary.
     primary: bool,
+    /// Until this time an earlier leader may still acknowledge renewals, of which this one never learns.
+    inherited_until: Duration,
     /// Shorter TTLs are raised to this one, in seconds.
     min_ttl: i64,
 }
@@ -293,7 +295,7 @@ impl Lessor {
         // 0 clears the checkpoint, so the lease restarts with its full TTL.
         lease.remaining_ttl = 0;
         let ttl = lease.ttl;
-        self.restart_ttl(id, now);
+        self.restart_ttl(id, now.max(self.inherited_until));
         Ok(Some(ttl))
     }
 
@@ -357,6 +359,7 @@ impl Lessor {
     /// expire together, their expiries are spread out.
     pub fn promote(&mut self, now: Duration, extension: Duration) {
         self.primary = true;
+        self.inherited_until = now + extension;
         // Requests wait for this, and a million single insertions take seconds. So the queue is built from a sorted
         // list.
         let mut leases: Vec<_> = self
@@ -536,6 +539,17 @@ mod tests {
         assert_eq!(lessor.take_expired(secs(104), MAX_RESULTS), [1]);
         // Lease 2 does not exist.
         assert_eq!(lessor.time_to_live(2, secs(0)), None);
+    }
+
+    #[test]
+    fn renewal_keeps_what_the_earlier_leader_may_promise() {
+        let (mut lessor, seconds) = (Lessor::new(1), Duration::from_secs);
+        lessor.grant(1, 5, seconds(0)).unwrap();
+        lessor.promote(seconds(10), seconds(2));
+        assert_eq!(lessor.renew(1, seconds(10)), Ok(Some(5)));
+        assert_eq!(lessor.expiries(), [(seconds(17), 1)]);
+        assert_eq!(lessor.renew(1, seconds(13)), Ok(Some(5)));
+        assert_eq!(lessor.expiries(), [(seconds(18), 1)]);
     }
 
     #[test]

@@ -105,7 +105,7 @@ pub struct Hub {
     watchers: FxHashMap<WatcherHandle, Watcher>,
     /// Synced watchers.
     index: Index,
-    /// Unsynced watchers, by the revision that they read next.
+    /// Unsynced watchers that are not parked in their stream, by the revision that they read next.
     unsynced: BTreeSet<(Revision, WatcherHandle)>,
     turn: catch_up::Turn,
     /// The last ID that was given to a stream or a watcher.
@@ -260,23 +260,24 @@ impl Hub {
         self.end_watcher(stream_id, watch_id, reason);
     }
 
-    fn end_watcher(&mut self, stream: StreamId, watch_id: i64, reason: &str) {
+    fn end_watcher(&mut self, stream_id: StreamId, watch_id: i64, reason: &str) {
         let revision = self.revision;
-        let Some(stream) = self.streams.get_mut(&stream) else {
+        let Some(stream) = self.streams.get_mut(&stream_id) else {
             return;
         };
-        let Some(handle) = stream.watchers.remove(&watch_id) else {
-            return;
-        };
-        let canceled = WatchResponse {
-            header: header(revision),
-            watch_id,
-            canceled: true,
-            cancel_reason: reason.to_owned(),
-            ..WatchResponse::default()
-        };
-        stream.push_cancellation(handle, canceled);
-        self.remove_watcher(handle);
+        if let Some(handle) = stream.watchers.remove(&watch_id) {
+            let canceled = WatchResponse {
+                header: header(revision),
+                watch_id,
+                canceled: true,
+                cancel_reason: reason.to_owned(),
+                ..WatchResponse::default()
+            };
+            stream.push_cancellation(handle, canceled);
+            stream.parked.remove(&handle);
+            self.remove_watcher(handle);
+        }
+        self.resume_parked(stream_id);
     }
 
     /// Whether a stream has an active watcher with this ID.
@@ -513,8 +514,8 @@ impl Hub {
 
     /// Takes about `max_bytes` of queued responses, and at least one if there is any. `None` if the stream is closed or
     /// was disconnected.
-    pub fn take(&mut self, stream: StreamId, max_bytes: usize) -> Option<Vec<WatchResponse>> {
-        let stream = self.streams.get_mut(&stream)?;
+    pub fn take(&mut self, stream_id: StreamId, max_bytes: usize) -> Option<Vec<WatchResponse>> {
+        let stream = self.streams.get_mut(&stream_id)?;
         if stream.is_disconnected {
             return None;
         }
@@ -528,6 +529,7 @@ impl Hub {
                 break;
             }
         }
+        self.resume_parked(stream_id);
         Some(taken)
     }
 
@@ -554,9 +556,16 @@ impl Hub {
         self.budget.held_bytes()
     }
 
+    /// The number of unsynced watchers that a search for the next one may visit.
+    #[cfg(test)]
+    pub(crate) fn count_unparked(&self) -> usize {
+        self.unsynced.len()
+    }
+
     /// The hub's metrics.
     pub fn gauges(&self) -> Gauges {
         let queued = self.streams.values().flat_map(Stream::queued);
+        let parked = self.streams.values().map(|stream| stream.parked.len());
         Gauges {
             streams: self.streams.len(),
             watchers: self
@@ -564,7 +573,7 @@ impl Hub {
                 .values()
                 .map(|stream| stream.watchers.len())
                 .sum(),
-            slow_watchers: self.unsynced.len(),
+            slow_watchers: self.unsynced.len() + parked.sum::<usize>(),
             events: self.sent_event_count,
             pending_events: queued.map(|response| response.events.count()).sum(),
         }

@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 
 use proto::framed::{Events, WatchResponse};
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::{
     memory::{MemoryBudget, Reservation},
@@ -29,6 +29,10 @@ pub(crate) struct Stream {
     /// The next watch ID to try when a client lets the server choose one.
     pub next_id: i64,
     pub is_disconnected: bool,
+    /// Unsynced watchers for which the stream has no room. The hub does not look at them until its client reads.
+    pub parked: FxHashSet<WatcherHandle>,
+    /// How many bytes of events the client must still read before they go on.
+    bytes_until_resumed: usize,
     queue: VecDeque<WatchResponse>,
     /// Bytes of the events in the queue.
     bytes: usize,
@@ -53,6 +57,8 @@ impl Stream {
             watchers: FxHashMap::default(),
             next_id: 0,
             is_disconnected: false,
+            parked: FxHashSet::default(),
+            bytes_until_resumed: 0,
             queue: VecDeque::new(),
             bytes: 0,
             control_responses: 0,
@@ -77,6 +83,23 @@ impl Stream {
     /// Whether another watcher has the stream to itself, to send a large revision without interruption.
     pub fn is_blocked_for(&self, watcher: WatcherHandle) -> bool {
         self.owner.is_some_and(|owner| owner != watcher)
+    }
+
+    /// Sets a watcher aside until half of the queue is read, so that not each read of the client visits all of them.
+    pub fn park(&mut self, watcher: WatcherHandle) {
+        self.parked.insert(watcher);
+        self.bytes_until_resumed = self.bytes.div_ceil(2);
+    }
+
+    /// Removes the parked watchers that may go on.
+    pub fn take_resumed(&mut self) -> Vec<WatcherHandle> {
+        if self.parked.is_empty() || self.bytes_until_resumed.min(self.bytes) > 0 {
+            return Vec::new();
+        }
+        match self.owner {
+            Some(owner) => Vec::from_iter(self.parked.take(&owner)),
+            None => Vec::from_iter(std::mem::take(&mut self.parked)),
+        }
     }
 
     /// Queues a response without events. While a watcher has the stream to itself, the response is deferred.
@@ -133,6 +156,8 @@ impl Stream {
             return None;
         }
         let response = self.queue.pop_front()?;
+        self.bytes_until_resumed =
+            (self.bytes_until_resumed).saturating_sub(event_bytes(&response));
         self.bytes -= event_bytes(&response);
         self.control_responses -= usize::from(response.events.is_empty());
         self.overhead_reservation.remove(overhead_bytes(&response));

@@ -684,6 +684,23 @@ fn watchers_get_events_once_and_in_order() {
 }
 
 #[test]
+fn watchers_of_an_unread_stream_are_visited_only_once() {
+    let mut world = World::new();
+    let stream = world.hub.open_stream();
+    for _ in 0..100 {
+        world.hub.create(stream, &watch("a", ""));
+    }
+    for _ in 0..2 {
+        world.put(&["a"], &vec![1; 1 << 20]);
+    }
+    assert!(!world.hub.can_catch_up());
+    assert_eq!(world.hub.gauges().slow_watchers, 100);
+    assert_eq!(world.hub.count_unparked(), 0);
+    world.take(stream);
+    assert_eq!(world.hub.count_unparked(), 100);
+}
+
+#[test]
 fn unread_stream_memory_is_bounded() {
     let mut world = World::new();
     let stream = world.hub.open_stream();

@@ -282,7 +282,7 @@ pub(crate) struct EventStream<B: KvBackend + LeaseBackend> {
     backend: B,
     watch: B::Watch,
     /// Counts the events that were returned last, which are a copy.
-    held: Option<budget::Held>,
+    held: Option<budget::BuiltResponse>,
     client: budget::Client,
 }
 
@@ -296,7 +296,10 @@ impl<B: KvBackend + LeaseBackend> EventStream<B> {
         self.held = None;
         let responses = self.watch.next().await.ok_or(Error::Stopped)?;
         let bytes = responses.iter().map(|response| response.events.byte_len());
-        self.held = self.backend.budget().hold_events(self.client, bytes.sum());
+        self.held = self
+            .backend
+            .budget()
+            .hold_response(self.client, bytes.sum());
 
         let mut events = Vec::new();
         for mut response in responses {

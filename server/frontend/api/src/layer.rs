@@ -10,6 +10,7 @@ use std::{
 use axum::{body::Body, extract::State, middleware::Next};
 use budget::{Budget, OpenCall};
 use bytes::Bytes;
+use futures::future::OptionFuture;
 use http::{
     HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header::CONTENT_TYPE,
 };
@@ -116,10 +117,11 @@ pub(crate) async fn track_call(
         trace_span: layer.tracer.and_then(|tracer| tracer.call(&request)),
         open_call: None,
     };
-    let connection = connection_of(request.extensions());
+    let connection = connection_of(request.extensions()).cloned();
+    let connection = connection.as_ref();
     let opened =
         connection.map(|connection| connection.begin_call(METHODS[method_index].is_lasting()));
-    match opened.transpose() {
+    match OptionFuture::from(opened).await.transpose() {
         Ok(open_call) => call.open_call = open_call,
         Err(exhausted) => {
             let refusal: Response<Body> = too_many_requests(exhausted).into_http();

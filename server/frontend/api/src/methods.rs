@@ -71,13 +71,9 @@ pub(crate) struct Method {
 }
 
 impl Method {
-    /// Whether its calls can pile up, while they wait for events or for other callers.
+    /// Whether its calls can pile up, while they wait for events, for requests or for other callers.
     pub fn is_lasting(&self) -> bool {
-        match self.name {
-            "Lock" | "Campaign" => true,
-            "LeaseKeepAlive" => false,
-            _ => self.kind != UNARY,
-        }
+        self.kind != UNARY || matches!(self.name, "Lock" | "Campaign")
     }
 }
 

@@ -24,6 +24,8 @@ const FIRST_CHUNK_KEYS: i64 = 10;
 /// A chunk has at most this many times the keys of the one before, because those may be misleadingly small. Slower
 /// growth costs CPU: each chunk is a read of its own, with a count.
 const MAX_GROWTH: i64 = 16;
+/// The size of chunks while the memory for clients is short.
+const SHORT_CHUNK_BYTES: usize = 64 << 10;
 /// Approximate bytes that a key takes in a chunk besides its data.
 const KEY_OVERHEAD: usize = 32;
 
@@ -124,9 +126,14 @@ async fn send_chunks<B: KvBackend>(
     request.limit = FIRST_CHUNK_KEYS.min(total_limit);
     let mut header = None;
     let mut keys_sent = 0;
+    let mut short_limit = 1;
+    let target_bytes = backend.limits().max_request_bytes;
 
     loop {
         chunk_sender.ready().await;
+        if !(backend.budget()).admits_response(chunk_sender.client, target_bytes) {
+            request.limit = request.limit.min(short_limit);
+        }
         let read_response = backend
             .read(chunk_sender.client, request.clone())
             .await
@@ -142,11 +149,9 @@ async fn send_chunks<B: KvBackend>(
             .map(|kv| next_key(&kv.key));
         let is_last =
             request.count_only || next_start.is_none() || keys_sent + keys_read == total_limit;
-        let next_chunk_limit = next_limit(
-            request.limit,
-            approximate_bytes(&read_response),
-            backend.limits().max_request_bytes,
-        );
+        let chunk_bytes = approximate_bytes(&read_response);
+        let next_chunk_limit = next_limit(request.limit, chunk_bytes, target_bytes);
+        short_limit = next_limit(request.limit, chunk_bytes, SHORT_CHUNK_BYTES);
 
         let mut chunk = RangeResponse {
             kvs: read_response.kvs,

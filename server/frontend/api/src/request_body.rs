@@ -151,7 +151,7 @@ mod tests {
 
     use super::*;
 
-    /// A budget of 32 MiB. The requests of one client may use 9 MiB of it.
+    /// A budget of 32 MiB. The requests of one client may use 14 MiB of it.
     const BUDGET_BYTES: u64 = 32 << 20;
 
     /// A request that sends chunks of these lengths and then stalls.
@@ -184,8 +184,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn incomplete_message_times_out() {
         let budget = Budget::new(BUDGET_BYTES);
-        // Other requests leave 1000 bytes of the 9 MiB, and the stalled request takes those.
-        let _others = budget.hold_request(Client::SERVER, (9 << 20) - 1000);
+        // Other requests leave 1000 bytes of the 14 MiB, and the stalled request takes those.
+        let _others = budget.hold_request(Client::SERVER, (14 << 20) - 1000);
         let mut body = stalled_body(&budget, &[1000]);
         assert_eq!(next_frame_length(&mut body).await.unwrap(), 1000);
         assert_eq!(budget.begin_request(Client::SERVER).add(1), Err(Exhausted));
@@ -203,7 +203,7 @@ mod tests {
     #[tokio::test]
     async fn requests_are_refused_when_budget_is_exhausted() {
         let budget = Budget::new(BUDGET_BYTES);
-        let other_requests = budget.hold_request(Client::SERVER, 9 << 20);
+        let other_requests = budget.hold_request(Client::SERVER, 14 << 20);
         let status = next_frame_length(&mut stalled_body(&budget, &[1000]))
             .await
             .unwrap_err();

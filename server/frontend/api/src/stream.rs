@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use budget::{Budget, Client, Held};
+use budget::{Budget, BuiltResponse, Client};
 use futures::{StreamExt, stream::BoxStream};
 use prost::Message;
 use state::Error;
@@ -22,7 +22,7 @@ pub(crate) type Responses<T> = BoxStream<'static, Result<T, Status>>;
 /// Passes responses from the task that makes them to the connection. Each counts for its client until then.
 #[derive(Clone)]
 pub(crate) struct ResponseQueue<T> {
-    sender: mpsc::Sender<(Result<T, Status>, Option<Held>)>,
+    sender: mpsc::Sender<(Result<T, Status>, Option<BuiltResponse>)>,
     budget: Budget,
     pub client: Client,
 }

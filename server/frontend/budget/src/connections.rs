@@ -7,7 +7,7 @@ use std::{
         Arc, LazyLock, Weak,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
@@ -16,7 +16,11 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::{ArrivingRequest, Budget, Exhausted, Held};
+use crate::{ArrivingRequest, Budget, CALL_BYTES, Exhausted, Held, STREAM_BYTES, pool::Use};
+
+/// The memory of a connection without calls, and what TLS adds.
+const CONNECTION_BYTES: usize = 10 << 10;
+const TLS_BYTES: usize = 8 << 10;
 
 /// While memory is short, a client is disconnected if it reads less than [`MIN_READ_BYTES`] in this time.
 const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,23 +34,39 @@ const CONNECTIONS_PER_CLOSED_ONE: usize = 64;
 const NO_USER: u64 = 0;
 const SEVERAL_USERS: u64 = 1;
 
-/// The owner of what a call holds: a user, a certificate's name or an address.
+/// The owner of what a call holds: a connection, and its identity, which is a user, a certificate's name or an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Client(pub(crate) u64);
+pub struct Client {
+    pub(crate) identity: u64,
+    pub(crate) connection: u64,
+}
 
 impl Client {
     /// The server itself, and its peers.
-    pub const SERVER: Self = Self(0);
+    pub const SERVER: Self = Self {
+        identity: 0,
+        connection: 0,
+    };
 
+    #[cfg(test)]
     pub(crate) fn named(name: &str) -> Self {
-        Self::hashed(name)
+        Self {
+            identity: identity_of(name),
+            connection: 0,
+        }
     }
+}
 
-    /// The key is random, so a client cannot choose a name that counts as another client's.
-    fn hashed(identity: impl Hash) -> Self {
-        static KEY: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-        Self(KEY.hash_one(identity).max(SEVERAL_USERS + 1))
-    }
+/// The key is random, so a client cannot choose a name that counts as another client's.
+fn identity_of(name: impl Hash) -> u64 {
+    static KEY: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+    KEY.hash_one(name).max(SEVERAL_USERS + 1)
+}
+
+/// The time since the first call of this function, which is at least 1.
+fn now_millis() -> u64 {
+    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+    START.elapsed().as_millis() as u64 + 1
 }
 
 /// All connections.
@@ -54,6 +74,7 @@ impl Client {
 pub(crate) struct Connections {
     /// The oldest is first.
     all: Mutex<Vec<Weak<Connection>>>,
+    last_id: AtomicU64,
     /// Bytes of unread small responses, summed over all connections.
     small_response_bytes: AtomicUsize,
 }
@@ -62,20 +83,24 @@ pub(crate) struct Connections {
 #[derive(Debug)]
 pub struct Connection {
     pub(crate) budget: Budget,
+    id: u64,
+    memory: Mutex<Held>,
     /// `None` on a unix socket.
     address: Option<IpAddr>,
-    /// The [`Client`] of its certificate, or else of its address.
+    /// The identity of its certificate, or else of its address.
     origin: AtomicU64,
-    /// The [`Client`] of the only user that has called on it.
+    /// The identity of the only user that has called on it.
     user: AtomicU64,
     has_called: AtomicBool,
-    /// Whether any request has arrived, also one that is not counted as a call.
-    is_used: AtomicBool,
-    open_calls: AtomicUsize,
+
+    /// When the last request arrived, also one that is not counted as a call; 0 if none has.
+    used_at: AtomicU64,
+    /// Its place among the busy connections, which its open calls share.
+    place: Mutex<Weak<Held>>,
     /// Bytes of responses that the client has not read yet.
     unread_bytes: AtomicUsize,
     /// The part of `unread_bytes` that is in small responses.
-    small_response_bytes: AtomicUsize,
+    small_responses: Mutex<Held>,
     /// How often `unread_bytes` dropped to zero. A client that catches up during a check is not slow.
     times_caught_up: AtomicUsize,
     /// Bytes that the client has read.
@@ -88,8 +113,8 @@ pub struct Connection {
 /// Counts a call as open until it is dropped.
 #[derive(Debug)]
 pub struct OpenCall {
-    connection: Arc<Connection>,
-    _held: Held,
+    _memory: Held,
+    _place: Option<Arc<Held>>,
 }
 
 /// A response, or a chunk of one, that its client has not read yet.
@@ -103,16 +128,24 @@ impl Budget {
     /// Registers a connection.
     pub fn add_connection(&self, address: Option<IpAddr>) -> Arc<Connection> {
         let address = address.map(|address| address.to_canonical());
+        let client = Client {
+            identity: identity_of(address),
+            connection: self.pools.connections.last_id.fetch_add(1, Relaxed) + 1,
+        };
+        let memory = &self.pools.memory;
         let connection = Arc::new(Connection {
             budget: self.clone(),
+            id: client.connection,
+            memory: Mutex::new(memory.hold(client, Use::Standing, CONNECTION_BYTES)),
             address,
-            origin: AtomicU64::new(Client::hashed(address).0),
+            origin: AtomicU64::new(client.identity),
             user: AtomicU64::new(NO_USER),
             has_called: AtomicBool::new(false),
-            is_used: AtomicBool::new(false),
-            open_calls: AtomicUsize::new(0),
+
+            used_at: AtomicU64::new(0),
+            place: Mutex::default(),
             unread_bytes: AtomicUsize::new(0),
-            small_response_bytes: AtomicUsize::new(0),
+            small_responses: Mutex::new(memory.hold(client, Use::Work, 0)),
             times_caught_up: AtomicUsize::new(0),
             read_bytes: AtomicUsize::new(0),
             must_close: CancellationToken::new(),
@@ -139,38 +172,40 @@ impl Budget {
         self.pools.connections.small_response_bytes.load(Relaxed)
     }
 
-    /// Call this when no further connection fits. If one client has a large part of all connections, closes the oldest
-    /// of them: first those that were never used, then those without an open call.
+    /// Whether connections, streams and watchers leave memory for a further connection.
+    pub fn has_memory_for_connection(&self) -> bool {
+        !self.pools.memory.is_occupied()
+    }
+
+    /// Call this when no further connection fits. If one identity has a large part of all connections, closes some of
+    /// them that have no open call: first those that were never used, then those that have been idle longest.
     pub fn make_room_for_connection(&self) {
         let open = self.open_connections();
         let total = open.len();
-        let mut by_client: FxHashMap<Client, Vec<Arc<Connection>>> = FxHashMap::default();
+        let mut by_identity: FxHashMap<u64, Vec<Arc<Connection>>> = FxHashMap::default();
         for connection in open {
-            by_client
-                .entry(connection.client())
-                .or_default()
-                .push(connection);
+            let own = by_identity.entry(connection.client().identity);
+            own.or_default().push(connection);
         }
-        let most = by_client.into_values().max_by_key(Vec::len);
+        let most = by_identity.into_values().max_by_key(Vec::len);
         let Some(mut most) = most.filter(|most| most.len() * CONNECTIONS_PER_FAIR_ONE > total)
         else {
             return;
         };
 
-        most.sort_by_cached_key(|connection| {
-            (
-                connection.open_calls.load(Relaxed) > 0,
-                connection.is_used.load(Relaxed),
-            )
-        });
-        let closed = &most[..total.div_ceil(CONNECTIONS_PER_CLOSED_ONE)];
-        warn!(
-            address = closed[0].address_text(),
-            "client-connections" = most.len(),
-            closed = closed.len(),
-            "no further connection fits; closing the oldest ones of the client that has most"
-        );
-        for connection in closed {
+        let count = most.len();
+        most.retain(|connection| connection.place.lock().strong_count() == 0);
+        most.sort_by_cached_key(|connection| connection.used_at.load(Relaxed));
+        most.truncate(total.div_ceil(CONNECTIONS_PER_CLOSED_ONE));
+        if let Some(first) = most.first() {
+            warn!(
+                address = first.address_text(),
+                "client-connections" = count,
+                closed = most.len(),
+                "no further connection fits; closing idle ones of the client that has most"
+            );
+        }
+        for connection in most {
             connection.must_close.cancel();
         }
     }
@@ -214,28 +249,37 @@ impl Budget {
 }
 
 impl Connection {
-    /// The owner of what its calls hold: its user, or else its certificate's name, or else its address. A connection with
-    /// several users, such as a proxy's, belongs to none of them.
+    /// The owner of what its calls hold. Its identity is its user, or else its certificate's name, or else its address. A
+    /// connection with several users, such as a proxy's, belongs to none of them.
     pub fn client(&self) -> Client {
-        match self.user.load(Relaxed) {
-            NO_USER | SEVERAL_USERS => Client(self.origin.load(Relaxed)),
-            user => Client(user),
+        let identity = match self.user.load(Relaxed) {
+            NO_USER | SEVERAL_USERS => self.origin.load(Relaxed),
+            user => user,
+        };
+        Client {
+            identity,
+            connection: self.id,
         }
     }
 
     /// Records that a request has arrived.
     pub fn mark_used(&self) {
-        self.is_used.store(true, Relaxed);
+        self.used_at.store(now_millis(), Relaxed);
+    }
+
+    /// Records that it uses TLS.
+    pub fn count_tls(&self) {
+        self.memory.lock().resize(CONNECTION_BYTES + TLS_BYTES);
     }
 
     /// Records the name in its verified certificate.
     pub fn set_certificate_name(&self, name: &str) {
-        self.origin.store(Client::named(name).0, Relaxed);
+        self.origin.store(identity_of(name), Relaxed);
     }
 
     /// Records that a user has proved its name in a call.
     pub fn add_user(&self, name: &str) {
-        let Client(user) = Client::named(name);
+        let user = identity_of(name);
         // An error means that nothing changes.
         let _ = self.user.fetch_update(Relaxed, Relaxed, |known| {
             (known != user).then_some(if known == NO_USER {
@@ -256,36 +300,55 @@ impl Connection {
             .map_or_else(|| "unix".to_owned(), |address| address.to_string())
     }
 
-    /// Counts a call as open. One that `is_lasting` waits for events or for other callers. A first call that does not is
-    /// never refused, because it may prove that the connection belongs to another client than its address.
+    /// Counts a call as open. One that `is_lasting` is a stream, or waits for other callers.
+    ///
+    /// The call waits while its identity has nearly all connections that the server can have. A first call that is not
+    /// lasting is never delayed or refused, because it may prove that the connection has another identity than its address.
     ///
     /// # Errors
-    /// The client has too many open calls.
-    pub fn begin_call(self: &Arc<Self>, is_lasting: bool) -> Result<OpenCall, Exhausted> {
-        let (pools, client) = (&self.budget.pools, self.client());
-        let is_first = !self.has_called.swap(true, Relaxed);
-        let held = match (is_lasting, is_first) {
-            (true, _) => pools.lasting_calls.try_take(client, 1),
-            (false, true) => Some(pools.calls.hold(client, 1)),
-            (false, false) => pools.calls.try_take(client, 1),
+    /// The memory is used up.
+    pub async fn begin_call(&self, is_lasting: bool) -> Result<OpenCall, Exhausted> {
+        let (budget, client) = (&self.budget, self.client());
+        if !self.has_called.swap(true, Relaxed) && !is_lasting {
+            return Ok(OpenCall {
+                _memory: budget.pools.memory.hold(client, Use::Request, CALL_BYTES),
+                _place: None,
+            });
         }
-        .ok_or(Exhausted)?;
-        self.open_calls.fetch_add(1, Relaxed);
+        let memory = if is_lasting {
+            budget.take_memory(client, Use::Standing, STREAM_BYTES)?
+        } else {
+            budget.take_memory(client, Use::Request, CALL_BYTES)?
+        };
+        let shared = self.place.lock().upgrade();
+        let place = match shared {
+            Some(place) => place,
+            None => {
+                let own = Arc::new(Box::pin(budget.pools.busy_connections.take(client, 1)).await);
+                let mut place = self.place.lock();
+                // Another call of the connection may have got one meanwhile.
+                place.upgrade().unwrap_or_else(|| {
+                    *place = Arc::downgrade(&own);
+                    own
+                })
+            }
+        };
         Ok(OpenCall {
-            connection: Arc::clone(self),
-            _held: held,
+            _memory: memory,
+            _place: Some(place),
         })
     }
 
     /// Counts a response, or a chunk of one, unless it is small.
     ///
-    /// Some responses cannot wait before they are built, such as those of writes. A client that has left the whole
-    /// budget unread in that way is disconnected.
+    /// Some responses cannot wait before they are built, such as those of writes. A connection that leaves them unread
+    /// until the budget is exceeded is closed.
     pub fn count_response(self: &Arc<Self>, bytes: usize) -> Option<UnreadResponse> {
-        let (pool, client) = (self.budget.pool_for_response(bytes)?, self.client());
+        let client = self.client();
+        let held = self.budget.count_built(client, bytes)?;
         let unread_before = self.unread_bytes.fetch_add(bytes, Relaxed);
-        if pool.is_short()
-            && pool.held_by(client) >= self.budget.max_response_bytes()
+        if unread_before > 0
+            && self.budget.pools.memory.is_overdrawn_by(client)
             && !self.must_close.is_cancelled()
         {
             warn!(
@@ -297,13 +360,19 @@ impl Connection {
         }
         Some(UnreadResponse {
             connection: Arc::clone(self),
-            held: pool.hold(client, bytes),
+            held,
         })
     }
 
     /// Sets the bytes of unread small responses in this connection. Returns the total of all connections.
     pub fn set_small_response_bytes(&self, bytes: usize) -> usize {
-        let previous_bytes = self.small_response_bytes.swap(bytes, Relaxed);
+        let mut held = self.small_responses.lock();
+        let previous_bytes = held.amount();
+        if previous_bytes == 0 {
+            // Its identity may have changed.
+            held.client = self.client();
+        }
+        held.resize(bytes);
         let total = &self.budget.pools.connections.small_response_bytes;
         if bytes > previous_bytes {
             self.unread_bytes.fetch_add(bytes - previous_bytes, Relaxed);
@@ -331,12 +400,6 @@ impl Drop for Connection {
     }
 }
 
-impl Drop for OpenCall {
-    fn drop(&mut self) {
-        self.connection.open_calls.fetch_sub(1, Relaxed);
-    }
-}
-
 impl UnreadResponse {
     /// Records that the client has read `bytes` more.
     pub fn record_read(&self, bytes: usize) {
@@ -353,7 +416,6 @@ impl Drop for UnreadResponse {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::MIN_CALLS;
 
     const RESPONSE_BYTES: usize = 1 << 20;
 
@@ -371,7 +433,7 @@ mod tests {
     fn connection_belongs_to_its_only_user() {
         let budget = Budget::unlimited();
         let [connection, same_address] = [(); 2].map(|()| budget.add_connection(None));
-        assert_eq!(connection.client(), same_address.client());
+        assert_eq!(connection.client().identity, same_address.client().identity);
         connection.set_certificate_name("proxy");
         for (user, owner) in [
             ("ann", "ann"),
@@ -380,7 +442,7 @@ mod tests {
             ("ann", "proxy"),
         ] {
             connection.add_user(user);
-            assert_eq!(connection.client(), Client::named(owner));
+            assert_eq!(connection.client().identity, identity_of(owner));
         }
     }
 
@@ -413,39 +475,59 @@ mod tests {
     fn client_that_leaves_the_whole_budget_unread_is_disconnected() {
         let budget = Budget::new(8 * RESPONSE_BYTES as u64);
         let (greedy, other) = (connect(&budget, "ann"), connect(&budget, "bob"));
-        let _unread = [(); 8].map(|()| greedy.count_response(RESPONSE_BYTES));
-        other.count_response(RESPONSE_BYTES);
+        let _unread = [(); 6].map(|()| greedy.count_response(RESPONSE_BYTES));
+        let _read_soon = [(); 2].map(|()| other.count_response(RESPONSE_BYTES / 2));
         assert!(!is_closed(&greedy) && !is_closed(&other));
         greedy.count_response(RESPONSE_BYTES);
         assert!(is_closed(&greedy));
     }
 
-    #[test]
-    fn leaked_streams_refuse_only_their_client() {
+    #[tokio::test]
+    async fn leaked_streams_refuse_only_the_streams_of_their_identity() {
         let budget = Budget::new(64 << 20);
         let leaking = budget.add_connection(None);
-        // Lasting calls leave room for as many others.
-        let leaked: [Vec<_>; 2] = [true, false]
-            .map(|is_lasting| std::iter::from_fn(|| leaking.begin_call(is_lasting).ok()).collect());
-        assert_eq!(leaked.each_ref().map(Vec::len), [MIN_CALLS / 4 * 3; 2]);
+        let mut leaked = Vec::new();
+        while let Ok(stream) = leaking.begin_call(true).await {
+            leaked.push(stream);
+        }
+        assert_eq!(leaked.len(), ((42 << 20) - CONNECTION_BYTES) / STREAM_BYTES);
+        leaking.begin_call(false).await.unwrap();
 
         // A new connection from the same address may log in, and then has a share of its own.
         let new = budget.add_connection(None);
-        new.begin_call(false).unwrap();
-        assert_eq!(new.begin_call(false).unwrap_err(), Exhausted);
+        assert_eq!(new.begin_call(true).await.unwrap_err(), Exhausted);
         new.add_user("root");
-        new.begin_call(true).unwrap();
+        new.begin_call(true).await.unwrap();
     }
 
-    #[test]
-    fn only_a_client_with_many_connections_makes_room() {
+    #[tokio::test(start_paused = true)]
+    async fn fleet_with_all_connections_loses_no_call_and_leaves_room_for_others() {
+        let budget = Budget::with_connections(64 << 20, 64);
+        let fleet: Vec<_> = (0..64).map(|_| connect(&budget, "fleet")).collect();
+        let mut streams = Vec::new();
+        for connection in &fleet {
+            let stream = tokio::time::timeout(SLOW_CLIENT_TIMEOUT, connection.begin_call(true));
+            streams.extend(stream.await.map(Result::unwrap));
+        }
+        assert_eq!(streams.len(), 61);
+
+        for _ in 0..10 {
+            budget.make_room_for_connection();
+        }
+        let closed: Vec<bool> = fleet.iter().map(is_closed).collect();
+        assert_eq!(closed, [vec![false; 61], vec![true; 3]].concat());
+        connect(&budget, "other").begin_call(true).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn only_a_client_with_many_connections_makes_room() {
         let budget = Budget::unlimited();
         let few: Vec<_> = (0..8).map(|n| connect(&budget, &n.to_string())).collect();
         budget.make_room_for_connection();
         assert!(!few.iter().any(is_closed));
 
         let many = [(); 4].map(|()| connect(&budget, "ann"));
-        let _stream = many[0].begin_call(true);
+        let _stream = many[0].begin_call(true).await;
         many[1].mark_used();
         budget.make_room_for_connection();
         assert_eq!(many.each_ref().map(is_closed), [false, false, true, false]);

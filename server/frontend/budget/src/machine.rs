@@ -4,17 +4,21 @@ use sysinfo::{Pid, Process, ProcessRefreshKind, ProcessesToUpdate, System};
 use tracing::warn;
 
 /// The default budget is the machine's or the cgroup's total memory divided by this.
-const DEFAULT_DIVISOR: u64 = 4;
+const DEFAULT_DIVISOR: u64 = 2;
 /// The minimum default budget, so that large requests can be served.
-const MIN_DEFAULT_BYTES: u64 = 256 << 20;
+const MIN_DEFAULT_BYTES: u64 = 64 << 20;
+/// The budget if the size of the memory cannot be read.
+const FALLBACK_BYTES: u64 = 512 << 20;
 
 /// The default budget: a part of the machine's memory or of the cgroup limit.
 pub fn default_bytes() -> u64 {
-    let usable = usable_bytes().unwrap_or_else(|error| {
-        warn!(%error, "could not determine the available memory; using the minimum memory budget for clients");
-        0
-    });
-    (usable / DEFAULT_DIVISOR).max(MIN_DEFAULT_BYTES)
+    match usable_bytes() {
+        Ok(usable) => (usable / DEFAULT_DIVISOR).max(MIN_DEFAULT_BYTES),
+        Err(error) => {
+            warn!(%error, "could not determine the available memory; set --cairn-client-memory-bytes");
+            FALLBACK_BYTES
+        }
+    }
 }
 
 /// The memory limit of this process's cgroup, if it is known and lower than the machine's memory.

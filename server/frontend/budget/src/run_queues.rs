@@ -110,7 +110,7 @@ impl RunQueues {
 }
 
 fn queue_of(connection: &Connection) -> &Arc<RunQueue> {
-    &connection.budget.pools.run_queues.0[connection.client().0 as usize % QUEUES]
+    &connection.budget.pools.run_queues.0[connection.client().identity as usize % QUEUES]
 }
 
 impl RunQueue {

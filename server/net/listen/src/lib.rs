@@ -59,9 +59,10 @@ pub use self::{
 pub const CLIENT: &str = "client";
 /// The name of peer listeners.
 pub const PEER: &str = "peer";
-/// Maximum number of connections for each kind of listener: client, peer, or metrics. Further ones wait to be accepted,
-/// unless the budget finds a client that has too many.
-const MAX_CONNECTIONS: usize = 20_000;
+/// Peers and probes each get this part of the connections that the limit of open files allows.
+const CONNECTIONS_PER_RESERVED_ONE: usize = 32;
+/// They get at least this many, or an eighth of all if that is less.
+const MIN_RESERVED_CONNECTIONS: usize = 64;
 /// The first byte of a TLS connection: the record type of a handshake. No HTTP request begins with it.
 const TLS_HANDSHAKE: u8 = 0x16;
 /// Timeout for the headers of an HTTP/1 request. It is checked once per period, so it may take twice as long to fire.
@@ -74,19 +75,33 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// How often a connection that waits for its place asks the budget again to make room.
-const MAKE_ROOM_INTERVAL: Duration = Duration::from_secs(1);
+const MAKE_ROOM_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Connection limits for clients, for peers, and for metrics and health. Each kind has its own share of file
 /// descriptors, so clients cannot lock out peers or probes.
 static CONNECTION_LIMITS: LazyLock<ConnectionLimits> = LazyLock::new(|| {
-    let eighth_of_descriptors = files::descriptors_for_connections() / 8;
-    let semaphore = |files: usize| Arc::new(Semaphore::new(files.clamp(1, MAX_CONNECTIONS)));
+    let semaphore = |connections: usize| Arc::new(Semaphore::new(connections));
     ConnectionLimits {
-        clients: semaphore(6 * eighth_of_descriptors),
-        peers: semaphore(eighth_of_descriptors),
-        metrics_and_health: semaphore(eighth_of_descriptors),
+        clients: semaphore(max_clients()),
+        peers: semaphore(reserved_connections()),
+        metrics_and_health: semaphore(reserved_connections()),
     }
 });
+
+fn max_connections() -> usize {
+    files::descriptors_for_connections().clamp(8, Semaphore::MAX_PERMITS)
+}
+
+fn reserved_connections() -> usize {
+    let all = max_connections();
+    (all / CONNECTIONS_PER_RESERVED_ONE).max(MIN_RESERVED_CONNECTIONS.min(all / 8))
+}
+
+/// How many connections of clients the limit of open files allows. Further ones wait to be accepted, unless the budget
+/// finds idle ones of a client that has too many.
+pub fn max_clients() -> usize {
+    max_connections() - 2 * reserved_connections()
+}
 
 struct ConnectionLimits {
     clients: Arc<Semaphore>,
@@ -191,11 +206,18 @@ struct Listener {
 }
 
 impl Listener {
-    /// Waits until the limit allows one more connection.
+    /// Waits until the limit and the memory allow one more connection.
     async fn wait_for_place(&self, limit: &Arc<Semaphore>) -> OwnedSemaphorePermit {
         loop {
-            if let (0, Some(budget)) = (limit.available_permits(), &self.routes.budget) {
-                budget.make_room_for_connection();
+            if let Some(budget) = &self.routes.budget {
+                let has_memory = budget.has_memory_for_connection();
+                if !has_memory || limit.available_permits() == 0 {
+                    budget.make_room_for_connection();
+                }
+                if !has_memory {
+                    tokio::time::sleep(MAKE_ROOM_INTERVAL).await;
+                    continue;
+                }
             }
             // The semaphore is never closed.
             if let Ok(Ok(permit)) =
@@ -257,6 +279,9 @@ impl Listener {
             account.set_certificate_name(name);
         }
         let uses_tls = service.remote_end.secured;
+        if let Some(account) = service.budget_account.as_ref().filter(|_| uses_tls) {
+            account.count_tls();
+        }
         let _counted_until_closed =
             (self.kind == CLIENT).then(|| ClientConnectionCount::new(uses_tls));
         // While a TLS client with a certificate is connected, `clients::router` lists it with its name and CA.

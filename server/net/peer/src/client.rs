@@ -70,6 +70,14 @@ impl From<CallError> for String {
     }
 }
 
+/// Whether an I/O error of this kind is among the causes of an error.
+pub(crate) fn is_caused_by(error: &(dyn std::error::Error + 'static), kind: io::ErrorKind) -> bool {
+    let causes = std::iter::successors(Some(error), |error| error.source());
+    causes
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .any(|cause| cause.kind() == kind)
+}
+
 /// The body of a request: a few bytes in memory, or a snapshot that is streamed while it is produced.
 pub(crate) type RequestBody = UnsyncBoxBody<Bytes, std::io::Error>;
 
@@ -164,17 +172,15 @@ impl Client {
             // hyper's own text is generic, so append the whole chain of causes.
             let mut text = error.to_string();
             let mut source = std::error::Error::source(&error);
-            let mut is_refused = false;
+
             while let Some(cause) = source {
-                let kind = cause.downcast_ref::<io::Error>().map(io::Error::kind);
-                is_refused |= kind == Some(io::ErrorKind::ConnectionRefused);
                 text = format!("{text}: {cause}");
                 source = cause.source();
             }
             CallError {
                 text,
                 is_unsent: error.is_connect(),
-                is_refused,
+                is_refused: is_caused_by(&error, io::ErrorKind::ConnectionRefused),
             }
         })
     }

@@ -2,6 +2,7 @@
 
 use std::{
     collections::HashMap,
+    io,
     sync::{
         Arc, Weak,
         atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
@@ -22,7 +23,7 @@ use tracing::{debug, info, warn};
 
 use crate::{
     CallError, Client, Config, Handler,
-    client::{CLUSTER_ID_HEADER, RequestBody, build_uri, full_body},
+    client::{CLUSTER_ID_HEADER, RequestBody, build_uri, full_body, is_caused_by},
     codec::{Decoder, StreamKind},
     outbound::Outbound,
     snapshot,
@@ -39,6 +40,7 @@ const PIPELINE_CAPACITY: usize = 64;
 /// Maximum number of bytes read from the response that rejects a stream.
 const MAX_REFUSAL_BYTES: usize = 1 << 10;
 const FELL_SILENT: &str = "it fell silent";
+const WAS_RESET: &str = "the connection was reset";
 /// With this many peers, unknown senders are no longer added as peers.
 const PEER_LIMIT_FOR_ADDING_SENDERS: usize = 64;
 
@@ -99,6 +101,8 @@ struct InboundStreams {
     active_since: Option<Instant>,
     /// Whether the last stream ended by its timeout.
     fell_silent: bool,
+    /// Whether a reset ended it. A process that ends closes the streams that it writes in order.
+    was_reset: bool,
 }
 
 impl Peer {
@@ -151,6 +155,7 @@ impl Peer {
         let mut inbound = self.inbound.lock();
         inbound.open_streams -= 1;
         inbound.fell_silent = error == FELL_SILENT;
+        inbound.was_reset = error == WAS_RESET;
         if inbound.open_streams == 0 {
             inbound.active_since = None;
             inbound.disconnects += 1;
@@ -281,6 +286,12 @@ impl Transport {
             let inbound = peer.inbound.lock();
             inbound.open_streams == 0 && !inbound.fell_silent
         })
+    }
+
+    /// Whether the member's last stream was reset, which a firewall may do to a member that runs.
+    pub fn was_reset(&self, id: u64) -> bool {
+        self.peer(id)
+            .is_some_and(|peer| peer.inbound.lock().was_reset)
     }
 
     /// Sends messages without blocking. If a peer's queues are full, the message is dropped and raft gets a report.
@@ -502,6 +513,9 @@ async fn read_stream(
         let frame = match timeout(transport.config.read_timeout, body.frame()).await {
             Err(_) => return FELL_SILENT.to_owned(),
             Ok(None) => return "it ended the stream".to_owned(),
+            Ok(Some(Err(error))) if is_caused_by(&error, io::ErrorKind::ConnectionReset) => {
+                return WAS_RESET.to_owned();
+            }
             Ok(Some(Err(error))) => return error.to_string(),
             Ok(Some(Ok(frame))) => frame,
         };

@@ -6,7 +6,7 @@ use api::{
     AuthBackend, Backend, Caller,
     backend::{InterceptorBackend, ReadPermit},
 };
-use budget::{Client, LARGE_RESPONSE_BYTES, ReadTurn};
+use budget::{Client, LARGE_RESPONSE_BYTES, ReadMemory};
 use proto::etcdserverpb::{
     InternalRaftRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseLeasesResponse,
     LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
@@ -199,12 +199,12 @@ impl NodeBackend {
         &self,
         caller: &Caller,
         request: LeaseTimeToLiveRequest,
-    ) -> Result<Option<ReadTurn>, Error> {
+    ) -> Result<Option<ReadMemory>, Error> {
         if !request.keys || self.has_few_keys(request.id, FEW_KEYS) {
             return Ok(None);
         }
         let budget = &self.shared.budget;
-        let turn = budget.wait_to_repeat_read(caller.client(), LARGE_RESPONSE_BYTES);
+        let turn = budget.wait_to_read(caller.client(), LARGE_RESPONSE_BYTES);
         turn.await.map(Some).map_err(too_many_requests)
     }
 

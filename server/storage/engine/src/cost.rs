@@ -271,7 +271,7 @@ fn page_of_long_values_is_read_and_held_once() {
         }],
         ..TxnRequest::default()
     };
-    let tentative = || ReadBudget::tentative(SMALL_BUDGET);
+    let tentative = || ReadBudget::reserving(usize::MAX, |bytes| bytes <= SMALL_BUDGET);
     for (error, cost) in [
         measure(|| view.range_framed(&page, tentative()).err()),
         measure(|| view.txn(&txn, tentative()).err()),

@@ -343,7 +343,7 @@ flags! {
         "cairn-wal-segment-bytes" Uint, "67108864", Works,
             "Size of one write-ahead log (WAL) file, in bytes.";
         "cairn-client-memory-bytes" Uint, "0", Works,
-            "Memory budget in bytes for pending requests, responses and watch events; 0 means a quarter of the available memory.";
+            "Memory budget in bytes for the connections, streams, requests, responses and watch events of clients; 0 means half of the available memory.";
         "cairn-cache-bytes" Uint, "0", Works,
             "Memory in bytes for the storage engine's cache; 0 means a sixteenth of the container's memory limit, and 64 MiB at least or without a limit.";
         "cairn-drain-when-unhealthy" Bool, "true", Works,

@@ -126,7 +126,7 @@ pub struct Config {
     pub catch_up_entries: u64,
     /// The size of a WAL segment, in bytes. It also determines how much of the log is kept.
     pub wal_segment_bytes: u64,
-    /// The approximate memory budget for pending requests and for buffered responses and events. 0 means a quarter of
+    /// The memory budget for all that clients hold: connections, streams, requests, responses and events. 0 means half of
     /// the available memory.
     pub client_memory_bytes: u64,
     /// The size of the storage engine's block cache. 0 means that it follows the limit of the memory.
@@ -622,8 +622,8 @@ fn read_client_memory(flags: &FlagValues<'_>) -> Result<u64, Error> {
     match bytes {
         0 | MIN_CLIENT_MEMORY.. => Ok(bytes),
         _ => Err(Error::Invalid(format!(
-            "--cairn-client-memory-bytes is {bytes}; give at least {MIN_CLIENT_MEMORY}, or 0 for a \
-             quarter of the available memory"
+            "--cairn-client-memory-bytes is {bytes}; give at least {MIN_CLIENT_MEMORY}, or 0 for \
+             half of the available memory"
         ))),
     }
 }

@@ -13,7 +13,9 @@ static ORIGINAL_UMASK: std::sync::OnceLock<Mode> = std::sync::OnceLock::new();
 
 /// With this limit of open files or a lower one, the server refuses to start, as etcd does.
 const TOO_FEW_OPEN_FILES: u64 = 150;
-/// File descriptors reserved for the WAL, the engine and other essential files, but never more than half of the limit.
+/// An eighth of the limit is reserved for the WAL, the engine and other essential files. It is at least and at most this
+/// many file descriptors, but never more than half of the limit.
+const MIN_RESERVED_DESCRIPTORS: u64 = 256;
 const RESERVED_DESCRIPTORS: u64 = 1024;
 
 /// With at least this limit, the engine keeps all of its files open.
@@ -124,7 +126,8 @@ fn format_go_mode(mode: u32, type_letter: &str) -> String {
 
 /// The file descriptors that connections may use: all but the reserved ones, and at least half of the limit.
 fn connection_share(limit: u64) -> u64 {
-    limit.saturating_sub(RESERVED_DESCRIPTORS).max(limit / 2)
+    let reserved = (limit / 8).clamp(MIN_RESERVED_DESCRIPTORS, RESERVED_DESCRIPTORS);
+    limit.saturating_sub(reserved).max(limit / 2)
 }
 
 #[cfg(test)]
@@ -144,11 +147,7 @@ mod tests {
 
     #[test]
     fn connection_share_excludes_reserved_files() {
-        // 1024 descriptors are reserved, but never more than half of the limit.
-        let shares = [0, 1024, 2048, 4096, u64::MAX].map(connection_share);
-        assert_eq!(
-            shares,
-            [0, 512, 1024, 3072, u64::MAX - RESERVED_DESCRIPTORS]
-        );
+        let shares = [0, 256, 1024, 4096, u64::MAX].map(connection_share);
+        assert_eq!(shares, [0, 128, 768, 3584, u64::MAX - RESERVED_DESCRIPTORS]);
     }
 }

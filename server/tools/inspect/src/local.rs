@@ -63,7 +63,11 @@ impl<S: Read + Send + Sync + 'static> Store for LocalStore<S> {
             1 => usize::MAX,
             _ => MAX_PAGE_BYTES,
         };
-        let response = spawn_blocking(move || database.view.range_within(&request, max_bytes));
+        let response = spawn_blocking(move || {
+            database
+                .view
+                .range_within(&request, mvcc::ReadBudget::new(max_bytes))
+        });
         response.await?.map_err(convert_error)
     }
 

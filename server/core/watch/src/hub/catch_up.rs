@@ -11,6 +11,7 @@ use super::{Hub, StreamId, header};
 use crate::{
     index::Index,
     memory::MemoryBudget,
+    stream::Stream,
     watcher::{Interest, WatcherHandle},
 };
 
@@ -160,7 +161,7 @@ impl<'a> Encoder<'a> {
 
 impl Hub {
     /// Whether any watcher could read history now.
-    pub fn can_catch_up(&self) -> bool {
+    pub fn can_catch_up(&mut self) -> bool {
         self.next_to_catch_up().is_some()
     }
 
@@ -298,6 +299,7 @@ impl Hub {
             stream.collect(handle, unfinished, max_collected_bytes);
         }
         self.advance_watcher(handle, encoder.next);
+        self.resume_parked(stream_id);
         wake
     }
 
@@ -317,15 +319,37 @@ impl Hub {
         watcher.is_some_and(|watcher| self.has_capacity(watcher.stream, handle))
     }
 
-    /// The watcher whose [`Turn`] it is, of those whose streams are not full.
-    fn next_to_catch_up(&self) -> Option<(Revision, WatcherHandle)> {
-        let can_receive = |(_, handle): &&(Revision, WatcherHandle)| self.can_receive_more(*handle);
-        if self.turn.is_of_least_behind {
-            return self.unsynced.iter().rfind(can_receive).copied();
+    /// The watcher whose [`Turn`] it is, of those whose streams are not full. The others that it meets are parked, so a
+    /// client that does not read costs nothing from then on.
+    fn next_to_catch_up(&mut self) -> Option<(Revision, WatcherHandle)> {
+        loop {
+            let next = if self.turn.is_of_least_behind {
+                self.unsynced.last()
+            } else {
+                let ahead = |from| self.unsynced.range((from, WatcherHandle::MIN)..).next();
+                (self.turn.sweep_from.and_then(ahead)).or(self.unsynced.first())
+            };
+            let (position, handle) = *next?;
+            if self.can_receive_more(handle) {
+                return Some((position, handle));
+            }
+            self.unsynced.remove(&(position, handle));
+            if let Some(watcher) = self.watchers.get(&handle)
+                && let Some(stream) = self.streams.get_mut(&watcher.stream)
+            {
+                stream.park(handle);
+            }
         }
-        let ahead = self.turn.sweep_from.into_iter();
-        let ahead = ahead.flat_map(|from| self.unsynced.range((from, WatcherHandle::MIN)..));
-        ahead.chain(&self.unsynced).find(can_receive).copied()
+    }
+
+    /// Lets the parked watchers of a stream read history again, if the stream has room.
+    pub(super) fn resume_parked(&mut self, stream: StreamId) {
+        let resumed = self.streams.get_mut(&stream).map(Stream::take_resumed);
+        for handle in resumed.into_iter().flatten() {
+            if let Some(watcher) = self.watchers.get(&handle) {
+                self.unsynced.insert((watcher.next, handle));
+            }
+        }
     }
 
     /// Records that an unsynced watcher has every event before `next`. It becomes synced if it has caught up with the
@@ -368,6 +392,9 @@ impl Hub {
                 wake.insert(watcher.stream);
             }
             self.remove_watcher(handle);
+        }
+        for stream in wake.iter() {
+            self.resume_parked(*stream);
         }
     }
 }
