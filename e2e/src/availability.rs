@@ -61,6 +61,8 @@ pub enum Fault {
     ZoneLinkCut,
     /// A firewall rejects its packets, so that connections are refused.
     Rejected,
+    /// Its own firewall answers its packets with resets, so that its peers seem to have exited.
+    Reset,
     /// It runs for this percentage of the time.
     Throttled(u32),
     /// Its process is killed.
@@ -313,6 +315,10 @@ impl Bed {
                 add_firewall(member, &[rule(&near, &far), rule(&far, &near)])
             }
             Fault::Rejected => both_ways("ip protocol tcp reject"),
+            Fault::Reset => {
+                let rule = format!("ip saddr {own} ip protocol tcp reject with tcp reset");
+                add_firewall(member, &[rule])
+            }
             Fault::Throttled(percent) => throttle(pid, percent),
             Fault::Killed => return self.servers[member].kill(),
         };

@@ -113,7 +113,10 @@ impl Schedule {
     /// The same seed gives the same schedule.
     pub fn draw(seed: u64) -> Self {
         let rng = &mut StdRng::seed_from_u64(seed);
-        let fault = FAULTS[seed as usize % FAULTS.len()];
+        let fault = match FAULTS[seed as usize % FAULTS.len()] {
+            Fault::Rejected if seed.is_multiple_of(2) => Fault::Reset,
+            fault => fault,
+        };
         // A single member has no peers to lose, and its alarm for a full disk is a documented difference.
         let suits_single = matches!(
             fault,

@@ -213,8 +213,10 @@ async fn clients_leave_a_member_that_is_cut_off_and_return() {
     let (mut bed, client) =
         assert_clients_leave(&THREE, go(), &[(1, Fault::Rejected, "NoLeader")]).await;
     bed.heal();
-    wait_for_reason(&bed.servers[1], None).await;
+    // A member that has caught up serves, even before its verdict says so.
+    put(bed.servers[1].url(), "healed", "v").await;
     assert_eq!(grpc_health(&bed.servers[1]).await, ServingStatus::Serving);
+    wait_for_reason(&bed.servers[1], None).await;
     let healed = unix_millis();
     let has_returned =
         |outcome: Outcome| outcome.began > healed && outcome.member == Ok(bed.ids[1]);
@@ -227,6 +229,12 @@ async fn clients_leave_a_member_that_is_cut_off_and_return() {
             .ok_or(())
     })
     .await;
+}
+
+#[tokio::test]
+#[ignore = "ten seconds: make full SHARD=unhealthy"]
+async fn clients_leave_a_member_whose_firewall_sends_resets() {
+    assert_clients_leave(&THREE, go(), &[(1, Fault::Reset, "NoLeader")]).await;
 }
 
 #[tokio::test]

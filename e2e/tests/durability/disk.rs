@@ -10,9 +10,9 @@ use e2e::{
 };
 use proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, DeleteRangeRequest,
-    HashKvRequest, LeaseGrantRequest, MoveLeaderRequest, PutRequest, RangeRequest,
-    alarm_request::AlarmAction, kv_client::KvClient, lease_client::LeaseClient,
-    maintenance_client::MaintenanceClient,
+    HashKvRequest, LeaseGrantRequest, MoveLeaderRequest, PutRequest, RangeRequest, RequestOp,
+    TxnRequest, alarm_request::AlarmAction, kv_client::KvClient, lease_client::LeaseClient,
+    maintenance_client::MaintenanceClient, request_op,
 };
 use rand::{RngCore, SeedableRng, rngs::StdRng};
 use tonic::Status;
@@ -219,7 +219,7 @@ fn bytes_in(folder: &std::path::Path) -> u64 {
 }
 
 #[tokio::test]
-async fn full_disk_stops_member_without_data_loss() {
+async fn member_outlasts_a_full_disk() {
     let volume = Volume::new(DISK_BYTES);
     let mut server = Server::start(Kind::Cairn, volume.path(), &SHORT_LOG_FLAGS);
     let url = server.url().to_owned();
@@ -244,32 +244,139 @@ async fn full_disk_stops_member_without_data_loss() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 
+    // Another program takes all space, also that of the ballast.
     volume.fill(0);
-    // A defragmentation rewrites all rows, so the engine runs out of space and the member must exit.
+    wait_writes_refused(&url).await;
+    volume.fill(0);
+    // A defragmentation rewrites all rows, so the engine runs out of space.
     let mut client = MaintenanceClient::new(channel(&url));
-    let began = Instant::now();
-    let status = loop {
-        let _ = client.defragment(DefragmentRequest {}).await;
-        if let Some(status) = server.exit_status() {
-            break status;
-        }
-        assert!(began.elapsed() < TIMEOUT, "it goes on:\n{}", server.log());
+    let refusal = client.defragment(DefragmentRequest {}).await.unwrap_err();
+    assert!(refusal.message().contains("too full"), "{refusal}");
+    let deletion = DeleteRangeRequest {
+        key: "large0".into(),
+        ..DeleteRangeRequest::default()
     };
-    let log = server.log();
-    assert_eq!(status.code(), Some(1), "{log}");
-    assert!(log.contains("cairn cannot go on"), "{log}");
-    let is_reported =
-        log.contains("the disk is full") || log.contains("could not write to its disk");
-    assert!(is_reported, "{log}");
+    KvClient::new(channel(&url))
+        .delete_range(deletion)
+        .await
+        .unwrap();
+    assert_eq!(get(&url, "large0", LINEARIZABLE).await, None);
 
-    // The member had reserved space in a file. It frees that space to restart, and serves everything except writes.
+    // The member has kept space for a start.
+    server.kill();
+    volume.fill(0);
     server.restart();
     wait_writes_refused(&url).await;
-    assert_eq!(get(&url, "k", LINEARIZABLE).await.as_deref(), Some("v"));
+    assert_eq!(get(&url, "large0", LINEARIZABLE).await, None);
     assert_eq!(hash(&url, revision).await, hash_before);
+    volume.fill(0);
+    client.defragment(DefragmentRequest {}).await.unwrap_err();
     volume.clear();
+    eventually("a defragmentation", async || {
+        client.defragment(DefragmentRequest {}).await
+    })
+    .await;
     wait_writes_accepted(&url).await;
     assert_eq!(hash(&url, revision).await, hash_before);
+}
+
+/// Writers fill the volume as fast as they can. The user then does what the errors say, and needs no more space for it.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "it fills a disk: make full SHARD=slow"]
+async fn small_volume_that_clients_have_filled_can_be_emptied() {
+    // Long random keys cost most to delete, and large values fill the volume fastest.
+    for (key_bytes, value_bytes, puts) in [(200, 0, 100), (8, 100, 100), (8, 1 << 20, 1)] {
+        let volume = Volume::new(512 << 20);
+        let mut server = Server::start(Kind::Cairn, volume.path(), &[]);
+        let url = server.url().to_owned();
+        let writers = (0..16).map(|_| {
+            tokio::spawn(write_until_refused(
+                url.clone(),
+                key_bytes,
+                value_bytes,
+                puts,
+            ))
+        });
+        futures::future::try_join_all(writers).await.unwrap();
+
+        let mut kv = KvClient::new(channel(&url));
+        let slow_channel = tonic::transport::Endpoint::from_shared(url.clone())
+            .unwrap()
+            .connect_lazy();
+        let mut maintenance = MaintenanceClient::new(slow_channel.clone());
+        // The keys that begin with `k` and a byte below `end` are deleted in each step.
+        let (mut deleted_below, mut end) = (0_u16, 256_u16);
+        while deleted_below < 256 {
+            let deletion = DeleteRangeRequest {
+                key: "k".into(),
+                range_end: (u16::from(b'k') * 256 + end).to_be_bytes().to_vec().into(),
+                prev_kv: false,
+            };
+            match kv.delete_range(deletion).await {
+                Err(refusal) if refusal.message().contains("delete a part") => {
+                    end = deleted_below.midpoint(end);
+                    assert!(end > deleted_below, "no part can be deleted");
+                    continue;
+                }
+                // A large deletion takes longer than a request may.
+                outcome => println!(
+                    "{key_bytes}, {end}: {:?}, {} MiB free",
+                    outcome.map(|response| response.into_inner().deleted),
+                    volume.free() >> 20
+                ),
+            }
+            let compaction = CompactionRequest {
+                revision: revision(&url).await,
+                physical: true,
+            };
+            KvClient::new(slow_channel.clone())
+                .compact(compaction)
+                .await
+                .unwrap();
+            maintenance.defragment(DefragmentRequest {}).await.unwrap();
+            (deleted_below, end) = (end, 256);
+        }
+        wait_writes_accepted(&url).await;
+        eventually("free space", async || {
+            (volume.free() > 384 << 20)
+                .then_some(())
+                .ok_or(volume.free())
+        })
+        .await;
+        assert!(server.exit_status().is_none(), "{}", server.log());
+    }
+}
+
+/// Writes transactions of random keys that begin with `k`, until one is refused for lack of space.
+async fn write_until_refused(url: String, key_bytes: usize, value_bytes: usize, puts: usize) {
+    let mut rng = StdRng::from_os_rng();
+    let mut random = |bytes: usize| {
+        let mut buffer = vec![0; bytes];
+        rng.fill_bytes(&mut buffer);
+        buffer
+    };
+    let mut kv = KvClient::new(channel(&url));
+    let shared_value = bytes::Bytes::from(random(value_bytes));
+    loop {
+        let put = |_| RequestOp {
+            request: Some(request_op::Request::RequestPut(PutRequest {
+                key: [b"k".to_vec(), random(key_bytes)].concat().into(),
+                value: if puts == 1 {
+                    shared_value.clone()
+                } else {
+                    random(value_bytes).into()
+                },
+                ..PutRequest::default()
+            })),
+        };
+        let txn = TxnRequest {
+            success: (0..puts).map(put).collect(),
+            ..TxnRequest::default()
+        };
+        if let Err(refusal) = kv.txn(txn).await {
+            return assert!(refusal.message().contains(NO_SPACE), "{refusal}");
+        }
+    }
 }
 
 /// The log grows even under NOSPACE, because deletes and compactions are entries too. The member must not use its last

@@ -171,7 +171,7 @@ impl Applier {
             machine,
             shared: Arc::clone(shared),
             engines: DataPaths::of(config).engines(),
-            flush_at_bytes: FLUSH_AT_LOG_BYTES.min(config.wal_segment_bytes as usize / 2),
+            flush_at_bytes: FLUSH_AT_LOG_BYTES.min(datadir::segment_bytes(config) as usize / 2),
             runtime: Handle::current(),
             unflushed_bytes: 0,
             flush_requested_at: Instant::now(),
@@ -418,10 +418,9 @@ impl Applier {
     /// Writes the engine's queued batches to RocksDB and publishes the same state again. That frees the batches, and
     /// reads no longer search them.
     fn drain(&mut self) -> Result<(), state::Fatal> {
-        self.machine.engine().drain()?;
+        self.is_engine_queue_empty = self.machine.engine().try_drain()?;
         self.machine.renew_snapshot()?;
         self.shared.publish(self.machine.published());
-        self.is_engine_queue_empty = true;
         Ok(())
     }
 
@@ -488,6 +487,7 @@ impl Applier {
         self.unflushed_bytes = 0;
         // A running compaction belongs to the replaced state, so abandon it.
         self.compaction_began = None;
+        engine.wait_for_space(!shared.site.is_standby);
         shared.engine.store(engine);
         shared.publish(Arc::clone(&published));
         shared.watches.resync_after_snapshot(revision);

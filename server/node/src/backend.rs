@@ -106,6 +106,12 @@ impl NodeBackend {
             return Err(trace_failure(Error::RequestTooLarge));
         }
 
+        let is_own = client == Client::SERVER;
+        let _space = if is_own {
+            None
+        } else {
+            self.check_space(client, &request).await?
+        };
         let response_bytes = self.estimate_response_bytes(&request);
         let write_bytes = request_bytes.saturating_add(self.estimate_work_bytes(&request));
         let _budget_hold = shared.budget.hold_request(client, request_bytes);
@@ -116,6 +122,9 @@ impl NodeBackend {
         let mut handle = None;
         let propose_and_wait = timeout_at(deadline.into(), async {
             let waiter = shared.register_waiter(id, client).count_failure_on_drop();
+            if !is_own {
+                shared.space.take_credit(request_bytes).await;
+            }
             // The expected size of the response counts too, so requests with large responses wait for each other.
             let reservation = shared
                 .budget
@@ -238,13 +247,13 @@ impl NodeBackend {
     }
 
     /// Waits until a client may use a blocking thread.
-    async fn take_read_thread(&self, client: Client) -> Result<Held, Error> {
+    pub(super) async fn take_read_thread(&self, client: Client) -> Result<Held, Error> {
         let thread = self.shared.budget.take_read_thread(client).await;
         thread.map_err(too_many_requests)
     }
 
     /// Runs `read` on the given state, in a blocking thread.
-    async fn read_blocking<T: Send + 'static>(
+    pub(super) async fn read_blocking<T: Send + 'static>(
         &self,
         thread: Held,
         published: Arc<Published<Snapshot>>,
@@ -425,7 +434,7 @@ impl Backend for NodeBackend {
         self.shared.site.is_superseded()
     }
 
-    fn is_serving(&self) -> bool {
+    async fn is_serving(&self) -> bool {
         let shared = &self.shared;
         let stops_on_defrag = shared.settings.stop_service_on_defrag;
         let is_defragmenting = shared.counters.defragmenting.load(Ordering::Relaxed) > 0;
@@ -434,7 +443,7 @@ impl Backend for NodeBackend {
         shared.site.check_primary().is_ok()
             && !lacks_leader
             && !(stops_on_defrag && is_defragmenting)
-            && health::probe_problem(shared).is_none()
+            && (health::probe_problem(shared).is_none() || health::has_leader_again(self).await)
     }
 
     fn eviction(&self) -> &Arc<Eviction> {
@@ -446,7 +455,8 @@ impl Backend for NodeBackend {
     }
 
     async fn probe_problem(&self) -> Option<String> {
-        health::settled_probe_problem(&self.shared).await
+        let problem = health::settled_probe_problem(&self.shared).await?;
+        (!health::has_leader_again(self).await).then_some(problem)
     }
 
     fn needs_credentials(&self) -> bool {

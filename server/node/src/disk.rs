@@ -3,7 +3,8 @@
 //! quorum.
 //!
 //! That alarm has a member ID of its own, so any member can tell it from a quota alarm, which only a user disarms. The
-//! ballast file holds no data, but occupies space that is freed for the next start if the disk fills up anyway.
+//! ballast file holds no data. It keeps space from other programs, for the deletions and merges that end a shortage,
+//! and its last part for the next start.
 
 use std::{
     ffi::OsString,
@@ -18,7 +19,7 @@ use std::{
 use config::Config;
 use contract::health::LOW_SPACE_ALARM_ID;
 use datadir::{database::Engines, free_bytes};
-use mvcc::Engine;
+use mvcc::{Engine, Fault};
 use proto::etcdserverpb::{
     AlarmRequest, AlarmType, InternalRaftRequest, alarm_request::AlarmAction,
 };
@@ -42,6 +43,8 @@ const OLD_ALARM_MARKER: &str = "low-water";
 /// Lower bounds of the low-water mark and the ballast. The engine's small files need space too.
 const MIN_LOW_BYTES: u64 = 16 << 20;
 const MIN_BALLAST_BYTES: u64 = 8 << 20;
+/// The part of the ballast that only a start frees.
+const START_BYTES: u64 = 4 << 20;
 /// Size of each write of zeros, on file systems without `fallocate`.
 const ZEROS_BYTES: usize = 1 << 20;
 
@@ -52,29 +55,44 @@ pub(crate) struct Policy {
     /// The member's folder.
     member_folder: PathBuf,
     engines: Engines,
-    /// The low-water mark: two WAL segments and two flushes. With less free space, the member lacks space.
-    low_water_bytes: u64,
-    /// The size of the ballast, a file that reserves space for the next start.
-    ballast_bytes: u64,
+    /// A WAL segment and a flush.
+    step_bytes: u64,
+    /// The space that the largest merge needs.
+    merge_bytes: u64,
+    /// The size of the engine's files at the last check.
+    engine_bytes: u64,
 }
 
 impl Policy {
     pub fn from_config(config: &Config) -> Self {
         let paths = datadir::DataPaths::of(config);
-        let segment_bytes = config.wal_segment_bytes;
-        let flush_bytes = (engine::MEMTABLE_BYTES as u64).min(2 * segment_bytes);
+        let (segment_bytes, engines) = (datadir::segment_bytes(config), paths.engines());
+        let flush_bytes = engines.options().memtable_bytes.min(2 * segment_bytes);
         Self {
-            low_water_bytes: (2 * segment_bytes + 2 * flush_bytes).max(MIN_LOW_BYTES),
-            ballast_bytes: segment_bytes.max(MIN_BALLAST_BYTES),
-            engines: paths.engines(),
+            step_bytes: segment_bytes + flush_bytes,
+            merge_bytes: engines.options().merge_bytes,
+            engine_bytes: 0,
+            engines,
             log_folder: paths.log,
             member_folder: paths.folder,
         }
     }
 
-    /// A member that has lacked space has enough again with this much.
+    /// With less free space, the member lacks space.
+    fn low_water_bytes(&self) -> u64 {
+        (2 * self.step_bytes + self.merge_bytes.min(self.engine_bytes)).max(MIN_LOW_BYTES)
+    }
+
+    /// The size of the whole ballast. Deleting the keys of a small store needs little.
+    fn ballast_bytes(&self) -> u64 {
+        let by_store = self.engine_bytes.next_power_of_two();
+        by_store.min(self.step_bytes).max(MIN_BALLAST_BYTES)
+    }
+
+    /// A member that has lacked space has enough again with this much. The ballast is less than the difference,
+    /// so freeing it does not end a shortage.
     fn high_water_bytes(&self) -> u64 {
-        self.low_water_bytes + self.low_water_bytes / 2
+        self.low_water_bytes() + self.low_water_bytes() / 2
     }
 
     fn ballast_path(&self) -> PathBuf {
@@ -86,7 +104,7 @@ impl Policy {
             free < self.high_water_bytes()
         } else {
             // Space that is low only until a snapshot is installed is no fault.
-            free + temporary_bytes < self.low_water_bytes
+            free + temporary_bytes < self.low_water_bytes()
         }
     }
 
@@ -100,7 +118,7 @@ impl Policy {
             return Ok(());
         }
         match self.fullest_disk() {
-            Ok((folder, free)) if free < self.low_water_bytes => {
+            Ok((folder, free)) if free < self.low_water_bytes() => {
                 warn!(
                     folder = %folder.display(),
                     "free-bytes" = free,
@@ -126,17 +144,25 @@ impl Policy {
         })
     }
 
-    /// Creates the ballast file, which reserves space for the next start, if `free` bytes are enough for it.
+    /// Frees the ballast, except for the part that the next start needs.
+    fn shrink_ballast(&self) -> io::Result<()> {
+        match File::options().write(true).open(self.ballast_path()) {
+            Ok(file) if file.metadata()?.len() > START_BYTES => file.set_len(START_BYTES),
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Gives the ballast file its whole size, if `free` bytes are enough for it.
     fn reserve_ballast_if_free(&self, free: u64) -> io::Result<()> {
         let path = self.ballast_path();
         let current_bytes = fs::metadata(&path).map_or(0, |metadata| metadata.len());
         // Compare the length, because a power cut can leave a partial file.
-        if free < self.high_water_bytes() + self.ballast_bytes
-            || current_bytes == self.ballast_bytes
-        {
+        let bytes = self.ballast_bytes();
+        if free < self.high_water_bytes() + bytes || current_bytes == bytes {
             return Ok(());
         }
-        let reserved = allocate_file(&path, self.ballast_bytes);
+        let reserved = allocate_file(&path, bytes);
         if reserved.is_err() {
             // A failed allocation can leave the full length without the blocks, which would pass the check above.
             fs::remove_file(&path)?;
@@ -208,12 +234,13 @@ impl Watcher {
 
     /// Measures the free space, and keeps the ballast.
     fn check_space(&mut self, shared: &Shared) -> io::Result<()> {
+        let engine_bytes = shared.engine.load().disk_bytes();
+        self.policy.engine_bytes = engine_bytes;
         let (policy, published) = (&self.policy, shared.published.load());
         // Measure the temporary files before the free space. If one is deleted in between, the sum below is too high until
         // the next check, which is harmless. In the other order it would be too low.
         let snapshot_bytes = shared.snapshots.pending_bytes(published.applied.index)?;
         let temporary_bytes = snapshot_bytes + policy.engines.spare_bytes(&shared.engine.load())?;
-        let engine_bytes = shared.engine.load().disk_bytes();
         // The space of a pending snapshot is free again after its installation.
         let free_after_install = free_bytes(&policy.member_folder)? + temporary_bytes;
         shared
@@ -230,14 +257,20 @@ impl Watcher {
             (false, true) => error!(
                 folder = %folder.display(),
                 "free-bytes" = free,
-                "low-water-bytes" = policy.low_water_bytes,
+                "low-water-bytes" = policy.low_water_bytes(),
                 "the disk is nearly full. Free space on this disk or enlarge it, until {} bytes are free",
                 policy.high_water_bytes()
             ),
             (true, false) => info!("free-bytes" = free, "the disk has enough free space again"),
             _ => {}
         }
-        policy.reserve_ballast_if_free(free)
+        let kept = if is_low {
+            policy.shrink_ballast()
+        } else {
+            policy.reserve_ballast_if_free(free)
+        };
+        shared.space.record(policy.fullest_disk()?.1);
+        kept
     }
 }
 
@@ -257,12 +290,19 @@ pub(crate) async fn watch(shared: Arc<Shared>, policy: Policy) {
         newest_segment: None,
         is_low: false,
     };
+    let mut was_engine_stopped = false;
 
     loop {
         ticks.tick().await;
-        if let Some(error) = shared.engine.load().background_error() {
-            return shared.fail_node(error);
+        let error = shared.engine.load().background_error();
+        match (&error, was_engine_stopped) {
+            (Some(error), _) if error.fault != Fault::FullDisk => {
+                return shared.fail_node(error.clone());
+            }
+            (Some(error), false) => error!(%error, "the disk is full; the engine waits for space"),
+            _ => {}
         }
+        was_engine_stopped = error.is_some();
 
         let task_shared = Arc::clone(&shared);
         // A hung disk must not block other tasks.
@@ -271,6 +311,8 @@ pub(crate) async fn watch(shared: Arc<Shared>, policy: Policy) {
                 task_shared.fail_node(error);
             } else if let Err(error) = watcher.check_space(&task_shared) {
                 warn!(%error, "could not read the free space of the disk");
+                // Writes must not wait for a measurement that does not come.
+                task_shared.space.record(u64::MAX);
             }
             watcher
         });
@@ -358,20 +400,33 @@ mod tests {
 
     use super::*;
 
+    const MIB: u64 = 1 << 20;
+
     fn policy(member_folder_path: &Path) -> Policy {
         Policy {
             log_folder: member_folder_path.to_owned(),
             member_folder: member_folder_path.to_owned(),
             engines: Engines::new(member_folder_path.join("engine")),
-            low_water_bytes: 100,
-            ballast_bytes: 3 << 20,
+            step_bytes: 30 * MIB,
+            merge_bytes: 40 * MIB,
+            engine_bytes: 1000 * MIB,
         }
+    }
+
+    #[test]
+    fn reserves_follow_the_store() {
+        let mib = |engine_mib| {
+            let mut policy = policy(Path::new("member"));
+            policy.engine_bytes = engine_mib * MIB;
+            [policy.low_water_bytes(), policy.ballast_bytes()].map(|bytes| bytes / MIB)
+        };
+        assert_eq!([0, 10, 1000].map(mib), [[60, 8], [70, 16], [100, 30]]);
     }
 
     #[test]
     fn space_is_low_from_the_low_to_the_high_water_mark() {
         let policy = policy(Path::new("member"));
-        // The marks are 100 and 150 bytes. The space of a pending snapshot only prevents the first step.
+        // The marks are 100 and 150 MiB. The space of a pending snapshot only prevents the first step.
         for (free, temporary_bytes, was_low, expected) in [
             (99, 0, false, true),
             (100, 0, false, false),
@@ -381,7 +436,7 @@ mod tests {
             (150, 0, true, false),
         ] {
             assert_eq!(
-                policy.is_low(free, temporary_bytes, was_low),
+                policy.is_low(free * MIB, temporary_bytes * MIB, was_low),
                 expected,
                 "{free}"
             );
@@ -392,20 +447,24 @@ mod tests {
     fn ballast_follows_free_space() {
         let folder = tempfile::tempdir().unwrap();
         let mut policy = policy(folder.path());
-        // Without a ballast file there is nothing to release, and 149 free bytes are too few to create one.
+        // Without a ballast file there is nothing to release, and 179 MiB are too few to create one.
         policy.release_ballast_if_disk_is_low().unwrap();
-        policy.reserve_ballast_if_free(149).unwrap();
+        policy.reserve_ballast_if_free(179 * MIB).unwrap();
         assert!(!policy.ballast_path().exists());
         // With enough space the ballast is reserved. A second call changes nothing.
         for _ in 0..2 {
             policy.reserve_ballast_if_free(u64::MAX).unwrap();
             let length = fs::metadata(policy.ballast_path()).unwrap().len();
-            assert_eq!(length, policy.ballast_bytes);
+            assert_eq!(length, policy.ballast_bytes());
         }
         // The ballast stays while there is enough space, and is deleted below the low-water mark.
         policy.release_ballast_if_disk_is_low().unwrap();
-        assert!(policy.ballast_path().exists());
-        policy.low_water_bytes = u64::MAX;
+        policy.shrink_ballast().unwrap();
+        assert_eq!(
+            fs::metadata(policy.ballast_path()).unwrap().len(),
+            START_BYTES
+        );
+        policy.step_bytes = u64::MAX / 4;
         policy.release_ballast_if_disk_is_low().unwrap();
         assert!(!policy.ballast_path().exists());
         let (fullest, free) = policy.fullest_disk().unwrap();

@@ -2,7 +2,10 @@
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
-use api::eviction::{Eviction, Trouble};
+use api::{
+    Backend,
+    eviction::{Eviction, Trouble},
+};
 use consensus::health::{Answer, Monitor, Reason, Report, Verdict};
 use contract::health::Problem;
 use futures::future::select_ok;
@@ -15,7 +18,7 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-use crate::{raft::RaftInput, shared::Shared};
+use crate::{backend::NodeBackend, raft::RaftInput, shared::Shared};
 
 /// Clients are sent away again after this time, and whenever the drain has lasted twice as long. A load balancer brings
 /// some of them back until it has noticed that the member is not ready.
@@ -28,6 +31,8 @@ const HUNG_RAFT_ELECTION_TIMEOUTS: u32 = 5;
 const LATE_RAFT_TICKS: u32 = 3;
 /// A probe waits for progress for at most this many election timeouts. A hang is known earlier.
 const PROBE_WAIT_ELECTION_TIMEOUTS: u32 = 3;
+/// A read that a probe tries must end within this many ticks.
+const TRIED_READ_TICKS: u32 = 2;
 /// The field of a report by which a member says that it accepts a proposal only in its term.
 const CHECKS_TERMS: &str = "checks-terms=true";
 
@@ -216,6 +221,24 @@ pub(crate) fn probe_problem(shared: &Shared) -> Option<String> {
         .or(blocked_by)
         .or(lacks_quorum.then_some(Reason::NoLeader))?;
     Some(to_problem(reason, verdict).to_string())
+}
+
+/// Whether a missing leader is the only problem, and a linearizable read disproves it. The verdict takes up to a second
+/// to notice the end of a partition.
+pub(crate) async fn has_leader_again(backend: &NodeBackend) -> bool {
+    let shared = backend.shared();
+    let verdict = verdict(shared);
+    let limit = TRIED_READ_TICKS * shared.settings.tick;
+    verdict.reason == Some(Reason::NoLeader)
+        && verdict
+            .blocked_by
+            .is_none_or(|reason| reason == Reason::NoLeader)
+        && !verdict.is_commit_hung
+        && shared.leader() != 0
+        && matches!(
+            timeout(limit, backend.wait_linearizable()).await,
+            Ok(Ok(()))
+        )
 }
 
 /// Like [`probe_problem`], but first waits until a late write has ended or counts as hung. In etcd the probe's read

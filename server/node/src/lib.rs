@@ -63,6 +63,7 @@ mod shared;
 mod signer;
 mod site;
 mod snapshots;
+mod space;
 mod startup_router;
 mod sweeper;
 mod takeover;

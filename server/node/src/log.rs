@@ -7,9 +7,9 @@ use std::{
 
 use consensus::{Append, FetchRequest};
 use crossbeam_channel::Receiver;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use proto::raftpb::Entry;
-use tracing::warn;
+use tracing::{error, warn};
 use wal::{OsVfs, Reader, SnapshotMark, Vfs, Wal};
 
 use super::{
@@ -22,6 +22,28 @@ const MAX_BATCH_APPENDS: usize = 256;
 
 /// A slower sync is logged as a warning, as in etcd.
 const SLOW_SYNC: Duration = Duration::from_secs(1);
+
+const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Repeats a write while the disk has no room for it. The truncation, which frees space, gets the log meanwhile.
+fn write_when_it_fits(
+    wal: &mut MutexGuard<'_, Wal<OsVfs>>,
+    shared: &Shared,
+    write: impl Fn(&mut Wal<OsVfs>) -> Result<(), wal::Error>,
+) -> Result<(), wal::Error> {
+    let mut is_reported = false;
+    loop {
+        match write(wal) {
+            Err(error) if wal.can_retry(&error) && !shared.is_stopping() => {
+                if !std::mem::replace(&mut is_reported, true) {
+                    error!(%error, "the disk is full; the log waits for space");
+                }
+                MutexGuard::unlocked(wal, || std::thread::sleep(FULL_DISK_RETRY_INTERVAL));
+            }
+            written => return written,
+        }
+    }
+}
 
 /// Writes one append, durably if raft asks for it.
 pub(crate) fn write(
@@ -42,14 +64,18 @@ pub(crate) fn write(
         let members = snapshot.conf_state.clone().unwrap_or_default();
         let hard_state = new_hard_state.copied().unwrap_or_default();
         failpoint::RAFT_BEFORE_SAVE_SNAP.hit();
-        wal.restart_at(mark, members, &hard_state)?;
+        write_when_it_fits(&mut wal, shared, |wal| {
+            wal.restart_at(mark, members.clone(), &hard_state)
+        })?;
         failpoint::RAFT_AFTER_SAVE_SNAP.hit();
     }
 
     failpoint::RAFT_BEFORE_SAVE.hit();
     // Write without a sync first, so that the write and the sync are timed separately.
     let sync = false;
-    wal.append(&append.entries, new_hard_state, sync)?;
+    write_when_it_fits(&mut wal, shared, |wal| {
+        wal.append(&append.entries, new_hard_state, sync)
+    })?;
     let write_time = began.elapsed();
     let bytes = wal.appended_bytes() - bytes_before;
 

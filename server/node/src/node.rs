@@ -151,6 +151,7 @@ impl Node {
         };
         let (applier, inputs) = core.assemble(config, tls)?;
         let shared = Arc::clone(&applier.lock().shared);
+        shared.engine.load().wait_for_space(true);
 
         // The first round of raft may come after the first wait for the replay.
         shared
@@ -386,6 +387,9 @@ impl Node {
 
     /// Stops all threads and tasks. Acknowledged writes are always durable, so it only waits for the threads to exit.
     pub async fn stop(mut self) {
+        // This ends the waits for disk space.
+        self.shared.stop_node(StopReason::Signal);
+        self.shared.engine.load().wait_for_space(false);
         self.tasks.shutdown().await;
         if let Some(transport) = self.shared.transport() {
             transport.stop();
@@ -477,7 +481,7 @@ fn spawn_tasks(
 ) -> JoinSet<()> {
     let truncation = truncate::Policy {
         folder,
-        segment_bytes: config.wal_segment_bytes,
+        segment_bytes: datadir::segment_bytes(config),
         catch_up_entries: config.catch_up_entries,
     };
     let mut tasks = tasks::spawn(shared, config.progress_interval);

@@ -622,7 +622,7 @@ fn is_mount_point(folder: &Path, parent: &Path) -> bool {
 
 fn log_options(config: &Config) -> wal::Options {
     wal::Options {
-        segment_bytes: config.wal_segment_bytes,
+        segment_bytes: datadir::segment_bytes(config),
         ..wal::Options::default()
     }
 }

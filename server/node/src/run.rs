@@ -120,8 +120,9 @@ async fn run(
     if config.client_memory_bytes == 0 {
         config.client_memory_bytes = budget::default_bytes();
     }
+    config.memory_limit = budget::cgroup_limit();
     if config.cache_bytes == 0 {
-        config.cache_bytes = engine::default_cache_bytes(budget::cgroup_limit());
+        config.cache_bytes = engine::default_cache_bytes(config.memory_limit);
     }
     process::priority::in_background("engine-start", engine::start_background_threads)?;
 

@@ -152,6 +152,7 @@ pub(crate) struct Shared {
     pub journal: Journal,
     pub raft: RaftState,
     pub health: Health,
+    pub space: crate::space::Space,
     pub revocations: Revocations,
     pub site: Site,
     /// Held for reading by work that a restart for a new role must wait for.
@@ -255,6 +256,7 @@ impl Shared {
             log: parts.log,
             journal: Journal::default(),
             health: Health::default(),
+            space: Default::default(),
             revocations: Revocations::default(),
             settings: parts.settings,
             engine: ArcSwap::new(parts.engine),
@@ -379,6 +381,10 @@ impl Shared {
             }
             is_first
         });
+    }
+
+    pub fn is_stopping(&self) -> bool {
+        self.stop_reason.borrow().is_some()
     }
 
     /// Registers a waiter for the reply of a request.

@@ -125,8 +125,10 @@ fn truncate(shared: &Arc<Shared>, wal: &Mutex<Wal<OsVfs>>, policy: &Policy) -> a
     {
         return Ok(());
     }
-    wal.save_snapshot_mark(mark, persisted.conf_state)
-        .context("could not write a snapshot record to the log")?;
+    match wal.save_snapshot_mark(mark, persisted.conf_state) {
+        Err(error) if wal.can_retry(&error) => return Ok(()),
+        saved => saved.context("could not write a snapshot record to the log")?,
+    }
 
     let mut segments = 0;
     let mut bytes = 0;

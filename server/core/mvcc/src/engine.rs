@@ -96,8 +96,8 @@ impl Family {
     }
 }
 
-/// An engine operation failed. Whatever the cause, the process exits: a store that cannot read or write its rows cannot
-/// give correct responses.
+/// An engine operation failed. The process exits, unless a merge has only found the disk full: a store that cannot read
+/// or write its rows cannot give correct responses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EngineError {
     /// The action that failed, for example "read a row of family cur".

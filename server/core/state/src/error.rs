@@ -141,6 +141,8 @@ errors! {
     ResponseTooLarge, ResourceExhausted, "cairn: the response is larger than the server's memory for clients; read the keys in pages, or raise --cairn-client-memory-bytes";
     KeptValuesTooLarge, ResourceExhausted, "cairn: the values that the transaction keeps (ignore_value) are too large for the server's memory for clients; split it, or raise --cairn-client-memory-bytes";
     AppliedWithoutResponse, ResourceExhausted, "cairn: the request was applied, but its response is larger than the server's memory for clients; return fewer keys, or raise --cairn-client-memory-bytes";
+    NoSpaceToDelete, ResourceExhausted, "cairn: the disk is too full to record the deletion of so many keys; delete a part of them, compact and defragment, and repeat";
+    NoSpaceToDefragment, ResourceExhausted, "cairn: the disk is too full to finish the defragmentation; delete keys, compact, and try again, or enlarge the disk";
     // These have the code with which clients try another endpoint. The request had no effect.
     Standby, Unavailable, "cairn: this is a standby, which serves only serializable reads and watches";
     MemberUnhealthy, Unavailable, "cairn: this member is unhealthy; use another member";

@@ -90,7 +90,8 @@ impl Error {
 
     /// Whether the disk was full.
     pub(crate) fn is_full_disk(&self) -> bool {
-        matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::StorageFull)
+        let full = [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded];
+        matches!(self, Self::Io { source, .. } if full.contains(&source.kind()))
     }
 
     /// For `map_err`: an I/O error with its action and path.

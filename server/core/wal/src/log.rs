@@ -19,7 +19,7 @@ use crate::{
     Error, HeldSegments, Reader, Vfs, VfsFile,
     frame::{self, encode},
     index::{EntryLocator, SeekPoint},
-    segment::{Segment, SegmentName, SegmentSource, extend},
+    segment::{PreparedSegment, Segment, SegmentName, SegmentSource},
 };
 
 /// Length at which a segment is closed and the next one begun, in bytes. etcd's are 64,000,000 long;
@@ -263,6 +263,11 @@ impl<V: Vfs> Wal<V> {
         self.appended_bytes
     }
 
+    /// Whether a write failed with `error` before it changed anything, and can succeed once the disk has space.
+    pub fn can_retry(&self, error: &Error) -> bool {
+        error.is_full_disk() && !self.poisoned
+    }
+
     /// For reading entries from other threads.
     pub fn reader(&self) -> Reader<V> {
         Reader::new(Arc::clone(&self.locator))
@@ -276,7 +281,7 @@ impl<V: Vfs> Wal<V> {
     ///
     /// # Errors
     /// [`Error::Refused`] for entries that leave a gap or replace what a snapshot covers; the log is unchanged. Any
-    /// other error is fatal: the process must exit.
+    /// other error is fatal, unless [`Self::can_retry`] says otherwise: the process must exit.
     pub fn append(
         &mut self,
         entries: &[Entry],
@@ -489,13 +494,14 @@ impl<V: Vfs> Wal<V> {
                 self.last_index()
             )));
         }
+        let next = self.next_segment()?;
         self.hard_state = HardState {
             commit: Some(mark.index),
             ..*hard_state
         };
         failpoint::RAFT_BEFORE_WAL_SAVE_SNAPSHOT.hit();
         let record = encode_snapshot_record(mark, Some(conf_state));
-        self.begin_segment(mark.index, Some(&record))?;
+        self.begin_segment(next, mark.index, Some(&record))?;
         *self.locator.write() = EntryLocator::starting_after(mark.index, mark.term);
         self.advance_recovery_point(mark.index);
         Ok(())
@@ -551,7 +557,12 @@ impl<V: Vfs> Wal<V> {
         if end > self.file_len {
             // Extend the file durably first. Otherwise a power cut could keep a frame's first sector but lose the
             // file's new length, and recovery reports such an end as damage.
-            extend(file, end).map_err(Error::io("extend", path))?;
+            // A failed allocation may lengthen the file, but only by zeros. A failed sync cannot be repeated.
+            if let Err(error) = file.allocate(end).map_err(Error::io("extend", path)) {
+                self.poisoned = !error.is_full_disk();
+                return Err(error);
+            }
+            file.sync_data().map_err(Error::io("extend", path))?;
             self.file_len = end;
         }
 
@@ -578,18 +589,36 @@ impl<V: Vfs> Wal<V> {
         Ok(())
     }
 
-    /// Closes the current segment and starts the next one.
+    /// Closes the current segment and starts the next one. While the disk has no room for that, the current one grows.
     fn cut(&mut self) -> Result<(), Error> {
-        self.begin_segment(self.last_index() + 1, None)
+        match self.next_segment() {
+            Err(error) if self.can_retry(&error) => Ok(()),
+            next => self.begin_segment(next?, self.last_index() + 1, None),
+        }
+    }
+
+    fn next_segment(&mut self) -> Result<PreparedSegment<V::File>, Error> {
+        if self.poisoned {
+            return Err(Error::Poisoned);
+        }
+        let segment_bytes = self.options.segment_bytes;
+        let next = self
+            .segment_source
+            .next(&*self.vfs, &self.dir, segment_bytes);
+        self.poisoned = next.as_ref().is_err_and(|error| !error.is_full_disk());
+        next
     }
 
     /// Closes the current segment and starts one with `index` in its name, and with `snapshot_record` in its head if
     /// given. The new segment gets its name only after its head is durable, so a crash leaves it complete or absent.
-    fn begin_segment(&mut self, index: u64, snapshot_record: Option<&[u8]>) -> Result<(), Error> {
+    fn begin_segment(
+        &mut self,
+        next: PreparedSegment<V::File>,
+        index: u64,
+        snapshot_record: Option<&[u8]>,
+    ) -> Result<(), Error> {
         // The log stays poisoned unless every step succeeds.
-        if std::mem::replace(&mut self.poisoned, true) {
-            return Err(Error::Poisoned);
-        }
+        self.poisoned = true;
         let old_segment = &self.segment;
         failpoint::WAL_BEFORE_CLOSE_SEGMENT.hit();
         let truncated = old_segment.file.set_len(self.offset);
@@ -598,9 +627,6 @@ impl<V: Vfs> Wal<V> {
             .map_err(Error::io("close", &old_segment.path))?;
         failpoint::WAL_AFTER_CLOSE_SEGMENT.hit();
 
-        let next = self
-            .segment_source
-            .next(&*self.vfs, &self.dir, self.options.segment_bytes)?;
         let is_zero_filled = next.is_zero_filled(self.options.segment_bytes);
         let name = SegmentName {
             seq: old_segment.name.seq + 1,

@@ -74,7 +74,7 @@ pub(crate) struct Segment<F> {
 }
 
 /// Extends a file with zeros, durably. Where the file system can allocate blocks, no data is written.
-pub(crate) fn extend<F: VfsFile>(file: &F, length: u64) -> io::Result<()> {
+fn extend<F: VfsFile>(file: &F, length: u64) -> io::Result<()> {
     file.allocate(length)?;
     // Without this sync, a power cut after the next write could keep the record and lose the new length.
     file.sync_data()
@@ -171,6 +171,12 @@ fn prepare<V: Vfs>(
     segment_bytes: u64,
 ) -> Result<PreparedSegment<V::File>, Error> {
     let path = dir.join(name);
+    // An allocation that fails takes the last free blocks for a moment, and a write of the engine could fail with it.
+    if vfs.free_bytes(dir).is_ok_and(|free| free < segment_bytes) {
+        return Err(Error::io("allocate", &path)(
+            io::ErrorKind::StorageFull.into(),
+        ));
+    }
     let file = vfs.create(&path).map_err(Error::io("create", &path))?;
     failpoint::WAL_BEFORE_FILL.hit();
     let extended = extend(&file, segment_bytes);

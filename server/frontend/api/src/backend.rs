@@ -183,8 +183,8 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn budget(&self) -> &Budget;
     /// Renders all of the server's metrics in Prometheus' text format.
     fn metrics(&self) -> String;
-    /// Whether load balancers should send clients to this member.
-    fn is_serving(&self) -> bool;
+    /// Whether load balancers should send clients to this member. It may take a moment to try a read.
+    fn is_serving(&self) -> impl Future<Output = bool> + Send;
     /// Whether this member drains its clients.
     fn eviction(&self) -> &Arc<Eviction>;
     /// Why this member is unhealthy, if it is.

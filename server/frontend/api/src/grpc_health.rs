@@ -23,10 +23,10 @@ pub(crate) struct HealthService<B> {
 }
 
 impl<B: AuthBackend> HealthService<B> {
-    fn serving_status(&self, is_whole_server: bool) -> ServingStatus {
+    async fn serving_status(&self, is_whole_server: bool) -> ServingStatus {
         if !is_whole_server {
             ServingStatus::ServiceUnknown
-        } else if self.backend.is_serving() {
+        } else if self.backend.is_serving().await {
             ServingStatus::Serving
         } else {
             ServingStatus::NotServing
@@ -48,7 +48,10 @@ impl<B: AuthBackend> Health for HealthService<B> {
     ) -> Result<Response<HealthCheckResponse>, Status> {
         let method = const { index_of(SERVICE, "Check") };
         gate::check(&self.backend, method, &request).await?;
-        match self.serving_status(request.get_ref().service.is_empty()) {
+        match self
+            .serving_status(request.get_ref().service.is_empty())
+            .await
+        {
             ServingStatus::ServiceUnknown => Err(Status::not_found("unknown service")),
             status => Ok(Response::new(health_response(status))),
         }
@@ -61,7 +64,7 @@ impl<B: AuthBackend> Health for HealthService<B> {
         let method = const { index_of(SERVICE, "List") };
         gate::check(&self.backend, method, &request).await?;
         let is_whole_server = true;
-        let status = health_response(self.serving_status(is_whole_server));
+        let status = health_response(self.serving_status(is_whole_server).await);
         let statuses = HashMap::from([(String::new(), status)]);
         Ok(Response::new(HealthListResponse { statuses }))
     }
@@ -86,7 +89,7 @@ impl<B: AuthBackend> Health for HealthService<B> {
             let send_changes = async {
                 let mut last_sent = None;
                 loop {
-                    let status = health.serving_status(is_whole_server);
+                    let status = health.serving_status(is_whole_server).await;
                     if last_sent != Some(status)
                         && sender.send(Ok(health_response(status))).await.is_err()
                     {

@@ -81,6 +81,9 @@ async fn defragment(shared: Arc<Shared>) -> Result<(), Error> {
     counters.defragmenting.fetch_sub(1, Ordering::Relaxed);
     counters.record_defragmentation(began.elapsed());
     if let Err(error) = result.map_err(|_| Error::Stopped)? {
+        if error.fault == mvcc::Fault::FullDisk {
+            return Err(Error::NoSpaceToDefragment);
+        }
         shared.fail_node(error);
         return Err(Error::Stopped);
     }

@@ -80,7 +80,7 @@ impl Log {
             OsVfs::new()
         });
         let options = || wal::Options {
-            segment_bytes: config.wal_segment_bytes,
+            segment_bytes: datadir::segment_bytes(config),
             ..wal::Options::default()
         };
         let context = || format!("could not open the log {}", folder.display());

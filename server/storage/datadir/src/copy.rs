@@ -10,10 +10,10 @@ use anyhow::Context;
 use bytesize::ByteSize;
 use config::{Credentials, Follow};
 
-use crate::{create_private_folder, free_bytes, read_small_file};
+use crate::{create_private_folder, free_bytes, paths::default_segment_bytes, read_small_file};
 
-/// Disk space that must stay free beside the copy: for the new log, and for the mark below which a member raises NOSPACE.
-const RESERVED_BYTES: u64 = 6 * wal::SEGMENT_BYTES;
+/// The WAL segments that must fit beside the copy: for the new log, and for the mark below which a member raises NOSPACE.
+const RESERVED_SEGMENTS: u64 = 6;
 /// The suffix of the log's folder until it is complete.
 const STAGING_SUFFIX: &str = ".promoting";
 
@@ -42,7 +42,7 @@ pub fn with_password(follow: &Follow, flag: &str) -> anyhow::Result<config::Clie
 pub fn check_disk(folder: &Path, bytes: u64) -> anyhow::Result<u64> {
     let free =
         free_bytes(folder).with_context(|| format!("could not inspect {}", folder.display()))?;
-    let needed = bytes.saturating_add(RESERVED_BYTES);
+    let needed = bytes.saturating_add(RESERVED_SEGMENTS * default_segment_bytes(folder));
     free.checked_sub(needed).with_context(|| {
         format!(
             "the copy needs {} free in {}. Free space there, or enlarge the disk",

@@ -58,6 +58,18 @@ impl Engines {
         self
     }
 
+    /// Fits flushes and merges to the folder's volume, and to a limit of the memory.
+    pub fn fit(mut self, memory_limit: Option<u64>) -> Self {
+        self.options
+            .fit(crate::folders::volume_bytes(&self.folder), memory_limit);
+        self
+    }
+
+    /// The limits of the engines.
+    pub fn options(&self) -> &engine::Options {
+        &self.options
+    }
+
     /// Whether an engine exists.
     pub fn exists(&self) -> bool {
         engine::exists(&self.folder)

@@ -26,6 +26,14 @@ pub fn free_bytes(folder: &Path) -> io::Result<u64> {
     OsVfs::new().free_bytes(folder)
 }
 
+/// The size of the volume on which a folder is, or will be. A volume that does not tell counts as endless.
+pub(crate) fn volume_bytes(folder: &Path) -> u64 {
+    let mut folders = folder.ancestors().chain([Path::new(".")]);
+    let disk = folders.find_map(|folder| rustix::fs::statvfs(folder).ok());
+    let bytes = disk.map(|disk| disk.f_blocks.saturating_mul(disk.f_frsize));
+    bytes.filter(|bytes| *bytes > 0).unwrap_or(u64::MAX)
+}
+
 /// The parent folder of a path. For a bare name it is the working directory.
 pub fn folder_of(path: &Path) -> &Path {
     let folder = path

@@ -23,5 +23,5 @@ pub use copy::{check_disk, ignore_missing, prepare_log_folder, staged, with_pass
 pub use etcd::{complete_state, write_snap};
 pub use folders::{create_private_folder, folder_of, free_bytes, sync_folder, write_synced};
 pub use identity::{read_identity, read_small_file};
-pub use paths::{DataPaths, LOG, has_data, has_log, owner};
+pub use paths::{DataPaths, LOG, has_data, has_log, owner, segment_bytes};
 pub use received_file::{ReceivedFile, SaveError, SavedSnapshot};

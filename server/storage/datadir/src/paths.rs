@@ -9,7 +9,7 @@ use anyhow::Context;
 use config::Config;
 use wal::{Metadata, OsVfs, Vfs};
 
-use crate::database::Engines;
+use crate::{database::Engines, folders::volume_bytes};
 
 /// The folder below the data directory that holds all of a member's data, as in etcd.
 const MEMBER_FOLDER: &str = "member";
@@ -22,6 +22,9 @@ const SNAPSHOTS_FOLDER: &str = "snap";
 /// etcd's database.
 const DATABASE_FILE: &str = "db";
 
+/// A volume holds at least this many WAL segments of the default size.
+const SEGMENTS_PER_VOLUME: u64 = 32;
+
 /// The paths in a data directory.
 pub struct DataPaths {
     /// The `member` folder.
@@ -30,6 +33,7 @@ pub struct DataPaths {
     pub log: PathBuf,
     /// The block cache of the engines; 0 is the engine's default.
     cache_bytes: usize,
+    memory_limit: Option<u64>,
 }
 
 impl DataPaths {
@@ -39,6 +43,7 @@ impl DataPaths {
             folder: config.data_dir.join(MEMBER_FOLDER),
             log: log_folder(config),
             cache_bytes: config.cache_bytes,
+            memory_limit: config.memory_limit,
         }
     }
 
@@ -49,9 +54,10 @@ impl DataPaths {
 
     /// Access to the member's current storage engine, and to those that are being built or were replaced.
     pub fn engines(&self) -> Engines {
+        let engines = Engines::new(self.engine()).fit(self.memory_limit);
         match self.cache_bytes {
-            0 => Engines::new(self.engine()),
-            bytes => Engines::new(self.engine()).with_cache(bytes),
+            0 => engines,
+            bytes => engines.with_cache(bytes),
         }
     }
 
@@ -82,6 +88,17 @@ impl DataPaths {
 /// The folder is unreadable. It must not be mistaken for an empty one.
 pub fn has_data(config: &Config) -> anyhow::Result<bool> {
     has_log(&OsVfs::new(), &log_folder(config))
+}
+
+/// The size of a WAL segment.
+pub fn segment_bytes(config: &Config) -> u64 {
+    let default = || default_segment_bytes(&log_folder(config));
+    config.wal_segment_bytes.unwrap_or_else(default)
+}
+
+pub(crate) fn default_segment_bytes(folder: &Path) -> u64 {
+    let mib = (volume_bytes(folder) / SEGMENTS_PER_VOLUME) >> 20;
+    (mib.max(1) << 20).min(wal::SEGMENT_BYTES)
 }
 
 fn log_folder(config: &Config) -> PathBuf {

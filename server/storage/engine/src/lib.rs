@@ -23,7 +23,8 @@
 //! Start reading in `rocks.rs`. `queue.rs` follows a batch into RocksDB, and `backlog.rs` slows writes down.
 //! `layout.rs` manages the folder, `manifest.rs` repairs it after a power cut, `files.rs` makes the checkpoints that
 //! move an engine to another member, and `trash.rs` deletes files. `gaps.rs` keeps deleted rows from slowing scans
-//! down, and `parts.rs` writes a batch that is larger than the memory. The test in `cost.rs` checks how much work each kind of request causes.
+//! down, `parts.rs` writes a batch that is larger than the memory, and `full_disk.rs` waits for space.
+//! The test in `cost.rs` checks how much work each kind of request causes.
 
 mod backlog;
 #[cfg(test)]
@@ -32,6 +33,7 @@ mod cursor;
 mod deletions;
 mod fault;
 mod files;
+mod full_disk;
 mod gaps;
 mod layout;
 mod manifest;
@@ -48,6 +50,6 @@ pub use files::{Checkpoint, complete_checkpoint, is_checkpoint_file};
 pub use layout::{
     FORMAT_VERSION, OpenError, check, clear, exists, forget_owner, owner, record_owner, spare_bytes,
 };
-pub use options::{MEMTABLE_BYTES, Options, default_cache_bytes, start_background_threads};
+pub use options::{Options, default_cache_bytes, start_background_threads};
 pub use rocks::RocksEngine;
 pub use snapshot::RocksSnapshot;

@@ -1,5 +1,7 @@
 //! All tuning of RocksDB.
 
+use std::ops::RangeInclusive;
+
 use mvcc::{EngineError, Family};
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, Env,
@@ -12,8 +14,13 @@ const DEFAULT_CACHE_BYTES: usize = 64 << 20;
 /// The cache takes the limit of the memory divided by this. The kernel's cache holds the files compressed, and so makes
 /// more of the rest.
 const MEMORY_LIMIT_PER_CACHE_BYTE: u64 = 16;
-/// Bytes of the memtables of all families together; past it RocksDB flushes all families.
-pub const MEMTABLE_BYTES: usize = 64 << 20;
+/// The bounds of [`Options::memtable_bytes`].
+const MEMTABLE_BYTES: RangeInclusive<u64> = 4 << 20..=64 << 20;
+/// The memtables take at most the limit of the memory divided by this. With [`MAX_MEMTABLES`], that makes a quarter.
+const MEMORY_LIMIT_PER_MEMTABLE_BYTE: u64 = 16;
+/// A flush takes at most the volume divided by the first number, and a merge divided by the second.
+const VOLUME_PER_MEMTABLE_BYTE: u64 = 32;
+const VOLUME_PER_MERGE_BYTE: u64 = 16;
 /// Writes slow down when all but one of this many memtables of a family wait for their flush, and stop when all do.
 /// With RocksDB's default of two, any flush that begins during another one stops all writes until that has ended.
 const MAX_MEMTABLES: i32 = 4;
@@ -30,19 +37,17 @@ const CHANGE_INDEX_OPTIONS: &str = "sst_partitioner_factory={id=SstPartitionerFi
     max_bytes_for_level_base=8M";
 /// The size of the Bloom filters. More bits would cost more than the reads that they save.
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
-/// The size of a memtable's filter, as a part of [`MEMTABLE_BYTES`]. With small rows, that is ten bits for each key.
+/// The size of a memtable's filter, as a part of the memtable. With small rows, that is ten bits for each key.
 const MEMTABLE_FILTER_RATIO: f64 = 0.005;
 /// The options for which the `rocksdb` crate has no setter.
 /// - Blocks of deleted files leave the cache. They would otherwise fill it, however small the store is.
 /// - An insert into a memtable searches from the previous one, because the rows of a write are sorted.
 /// - A memtable is flushed at 1000 range tombstones, because the first read after each new one sorts them all.
-/// - The first level below 0 has 64 MiB instead of 256. A merge of level 0 rewrites all of it, also for a few new rows.
 /// - RocksDB rewrites each new file of the last level for what only old snapshots needed. That waits for 15 minutes, in
 ///   which Kubernetes' compactions replace most files of family `key` anyway.
 const OPTIONS_AS_TEXT: &str = "uncache_aggressiveness=300;\
     memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.0;\
     memtable_max_range_deletions=1000;\
-    max_bytes_for_level_base=64M;\
     bottommost_file_compaction_delay=900";
 /// The block size of the families that are read in long scans. A list of 1000 keys crosses a quarter as many blocks as
 /// with RocksDB's 4 KiB, and each block costs a search and a cache lookup.
@@ -52,11 +57,14 @@ const HISTORY_INDEX_RESTART_INTERVAL: i32 = 16;
 /// One flush and two merges. The second merge runs only when files pile up, so a long one does not hold up all
 /// families.
 const BACKGROUND_JOBS: i32 = 3;
-/// Maximum input of a merge below level 0. With RocksDB's default of 1.6 GB, one merge could hold its thread for a
+/// The bounds of [`Options::merge_bytes`]. With RocksDB's default of 1.6 GB, one merge could hold its thread for a
 /// minute.
-const MAX_MERGE_BYTES: u64 = 512 << 20;
-/// The size of the files that a merge writes. Above the last level, RocksDB lets them grow to twice that.
-const TABLE_BYTES: u64 = 32 << 20;
+const MERGE_BYTES: RangeInclusive<u64> = 8 << 20..=512 << 20;
+/// The largest merge has this many files. Above the last level, RocksDB lets them grow to twice their size.
+const TABLES_PER_MERGE: u64 = 16;
+/// The size of the first level below 0, instead of RocksDB's 256 MiB. A merge of level 0 rewrites all of it, also for a
+/// few new rows.
+const MAX_BASE_LEVEL_BYTES: u64 = 64 << 20;
 /// The sizes of the disk I/Os of flushes and merges. They are below RocksDB's 1 and 2 MiB, because a sync of the raft
 /// log is several I/Os, and each may wait behind one of these.
 const DISK_WRITE_BYTES: u64 = 256 << 10;
@@ -80,6 +88,22 @@ pub struct Options {
     pub cache_bytes: usize,
     /// Maximum number of open table files. Without a limit all of them stay open, which is faster.
     pub max_open_files: Option<i32>,
+    /// Bytes of the memtables of all families together; past it RocksDB flushes all families.
+    pub memtable_bytes: u64,
+    /// Maximum input of a merge below level 0. Its output needs as much free space.
+    pub merge_bytes: u64,
+}
+
+impl Options {
+    /// Shrinks flushes and merges to fit a volume of this size, and this limit of the memory.
+    pub fn fit(&mut self, volume_bytes: u64, memory_limit: Option<u64>) {
+        let within =
+            |bytes: u64, bounds: RangeInclusive<u64>| bytes.clamp(*bounds.start(), *bounds.end());
+        let by_memory = memory_limit.unwrap_or(u64::MAX) / MEMORY_LIMIT_PER_MEMTABLE_BYTE;
+        let by_volume = volume_bytes / VOLUME_PER_MEMTABLE_BYTE;
+        self.memtable_bytes = within(by_memory.min(by_volume), MEMTABLE_BYTES);
+        self.merge_bytes = within(volume_bytes / VOLUME_PER_MERGE_BYTE, MERGE_BYTES);
+    }
 }
 
 impl Default for Options {
@@ -87,6 +111,8 @@ impl Default for Options {
         Self {
             cache_bytes: DEFAULT_CACHE_BYTES,
             max_open_files: None,
+            memtable_bytes: *MEMTABLE_BYTES.end(),
+            merge_bytes: *MERGE_BYTES.end(),
         }
     }
 }
@@ -118,7 +144,7 @@ pub(crate) fn database_options(
     db_options.set_atomic_flush(true);
     let unlimited = -1;
     db_options.set_max_open_files(options.max_open_files.unwrap_or(unlimited));
-    db_options.set_db_write_buffer_size(MEMTABLE_BYTES);
+    db_options.set_db_write_buffer_size(options.memtable_bytes as usize);
     db_options.set_max_background_jobs(BACKGROUND_JOBS);
     db_options.set_writable_file_max_buffer_size(DISK_WRITE_BYTES);
     db_options.set_compaction_readahead_size(DISK_READ_BYTES);
@@ -136,7 +162,9 @@ pub(crate) fn database_options(
     let cache = Cache::new_lru_cache(options.cache_bytes);
     let families = Family::ALL
         .into_iter()
-        .map(|family| ColumnFamilyDescriptor::new(family.name(), family_options(family, &cache)))
+        .map(|family| {
+            ColumnFamilyDescriptor::new(family.name(), family_options(family, options, &cache))
+        })
         .collect();
     (db_options, families)
 }
@@ -157,7 +185,7 @@ fn parse_text_options(family: Family) -> Result<rocksdb::Options, rocksdb::Error
     rocksdb::Options::default().get_options_from_string(text)
 }
 
-fn family_options(family: Family, cache: &Cache) -> rocksdb::Options {
+fn family_options(family: Family, limits: &Options, cache: &Cache) -> rocksdb::Options {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
     // Indexes and filters grow with the keys, so they are kept in the cache and count against its limit. They are
@@ -196,11 +224,14 @@ fn family_options(family: Family, cache: &Cache) -> rocksdb::Options {
     options.set_level_zero_slowdown_writes_trigger(merge_trigger + STOP_BACKLOG);
     options.set_level_zero_stop_writes_trigger(merge_trigger + STOP_BACKLOG);
 
-    options.set_max_compaction_bytes(MAX_MERGE_BYTES);
-    options.set_target_file_size_base(TABLE_BYTES);
+    options.set_max_compaction_bytes(limits.merge_bytes);
+    options.set_target_file_size_base(limits.merge_bytes / TABLES_PER_MERGE);
+    if family != Family::ChangeIndex {
+        options.set_max_bytes_for_level_base(MAX_BASE_LEVEL_BYTES.min(limits.merge_bytes / 2));
+    }
     options.set_block_based_table_factory(&table);
     options.set_compression_type(DBCompressionType::Lz4);
-    options.set_write_buffer_size(MEMTABLE_BYTES);
+    options.set_write_buffer_size(limits.memtable_bytes as usize);
     options.set_max_write_buffer_number(MAX_MEMTABLES);
     options
 }
@@ -214,6 +245,19 @@ mod tests {
         let limits = [None, Some(256 << 20), Some(1 << 30), Some(8 << 30)];
         let mib = limits.map(|limit| default_cache_bytes(limit) >> 20);
         assert_eq!(mib, [64, 64, 64, 512]);
+    }
+
+    #[test]
+    fn flushes_and_merges_fit_small_volumes_and_containers() {
+        let mib = |volume_mib: u64, memory_mib: Option<u64>| {
+            let mut options = Options::default();
+            options.fit(volume_mib << 20, memory_mib.map(|mib| mib << 20));
+            (options.memtable_bytes >> 20, options.merge_bytes >> 20)
+        };
+        assert_eq!(mib(8192, Some(1024)), (64, 512));
+        assert_eq!(mib(8192, Some(256)), (16, 512));
+        assert_eq!(mib(512, None), (16, 32));
+        assert_eq!(mib(0, Some(0)), (4, 8));
     }
 
     #[test]

@@ -4,23 +4,29 @@
 //! second database, the *fallback*, and the pointer `CURRENT` names that until the last part is durable. After a crash
 //! in between, any release of Cairn opens the state from before the batch, and the raft log replays it.
 
-use std::{fs::File, path::PathBuf};
+use std::{
+    fs::File,
+    path::{Path, PathBuf},
+};
 
-use mvcc::{Engine, EngineError};
+use mvcc::{Engine, EngineError, Family, Fault};
 use parking_lot::Mutex;
-use rustix::fs::{FlockOperation, fcntl_lock};
+use rustix::fs::{FlockOperation, fcntl_lock, statvfs};
 
 use crate::{
     RocksEngine, RocksSnapshot,
     fault::fault_of_message,
     files::link_files,
     layout::{self, OpenError, io_error},
-    rocks::LOCK,
+    rocks::{LOCK, handle},
 };
 
 /// Databases are named by raft index, and no log reaches this one. Fallbacks take the first free name from it on: after a
 /// crash an earlier one is the database in use, and readers keep it open even when it is replaced.
 const FIRST_FALLBACK_INDEX: u64 = 1 << 63 | 1;
+
+/// With this many times the engine's size free, both the parts and a rewrite of all files fit.
+const ROOM_FACTOR: u64 = 3;
 
 /// The state of the batch that is being written in parts, if there is one.
 #[derive(Default)]
@@ -36,6 +42,8 @@ pub(crate) struct Fallback {
     pub path: PathBuf,
     /// Keeps other processes from opening it, as RocksDB does for an open database.
     _lock: File,
+    /// Whether merges are held back until the last part.
+    holds_merges: bool,
 }
 
 impl RocksEngine {
@@ -49,10 +57,16 @@ impl RocksEngine {
 
         // A database that is still being built needs no fallback: a crash discards it.
         if layout::is_in_use(self.path()).map_err(to_engine_error)? {
-            let Ok(created) = self.create_fallback() else {
-                return Ok(false);
+            let create = || self.create_fallback().map_err(to_engine_error);
+            let created = match self.queue.patience.retry(create) {
+                Ok(created) => created,
+                Err(error) if error.fault == Fault::FullDisk => return Err(error),
+                Err(_) => return Ok(false),
             };
-            layout::switch_to(&created.path).map_err(to_engine_error)?;
+            self.switch_to(&created.path)?;
+            if created.holds_merges {
+                self.hold_merges(true)?;
+            }
             *fallback = Some(created);
         }
         *self.parts.rows_before.lock() = Some(self.snapshot()?);
@@ -77,7 +91,30 @@ impl RocksEngine {
             .map_err(io_error("lock", &lock_path))
             .and_then(|lock| link_files(checkpoint.folder(), &path).map(|()| lock))
             .inspect_err(|_| layout::discard(&path))?;
-        Ok(Fallback { path, _lock: lock })
+        // The fallback keeps the files that a merge replaces, so merges would take the space that the parts need.
+        let free_bytes = statvfs(&path).map_or(0, |disk| disk.f_bavail * disk.f_frsize);
+        let holds_merges = free_bytes < ROOM_FACTOR * self.disk_bytes();
+        Ok(Fallback {
+            path,
+            _lock: lock,
+            holds_merges,
+        })
+    }
+
+    fn switch_to(&self, database: &Path) -> Result<(), EngineError> {
+        let switch = || layout::switch_to(database).map_err(to_engine_error);
+        self.queue.patience.retry(switch)
+    }
+
+    fn hold_merges(&self, holds: bool) -> Result<(), EngineError> {
+        let option = [("disable_auto_compactions", &*holds.to_string())];
+        for family in Family::ALL {
+            // The option takes effect even if RocksDB then fails to record it in a file, which no start reads.
+            let _ = self
+                .db()
+                .set_options_cf(handle(self.db(), family)?, &option);
+        }
+        Ok(())
     }
 
     /// If the last write has completed a batch in parts, makes it durable, and this database the one in use again.
@@ -87,12 +124,18 @@ impl RocksEngine {
         }
         let mut fallback = self.parts.fallback.lock();
         self.flush_all(true)?;
-        if let Some(Fallback { path, .. }) = &*fallback {
+        if let Some(Fallback {
+            path, holds_merges, ..
+        }) = &*fallback
+        {
             // A third database may have replaced this one meanwhile.
             if layout::is_in_use(path).map_err(to_engine_error)? {
-                layout::switch_to(self.path()).map_err(to_engine_error)?;
+                self.switch_to(self.path())?;
             }
             layout::discard(path);
+            if *holds_merges {
+                self.hold_merges(false)?;
+            }
         }
         *fallback = None;
         *self.parts.rows_before.lock() = None;

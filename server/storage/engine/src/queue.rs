@@ -6,7 +6,7 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicU64, Ordering::Relaxed},
+    atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
 };
 
 use mvcc::{EngineError, Family, Layered, WriteBatch, last_changes};
@@ -16,6 +16,7 @@ use rocksdb::WriteOptions;
 use crate::{
     backlog::Backlog,
     deletions,
+    full_disk::{Patience, check_writable},
     rocks::{Database, engine_error, handle},
     snapshot::DbSnapshot,
 };
@@ -26,7 +27,7 @@ const DRAIN_THRESHOLD: Size = Size {
     batches: 32,
     bytes: 2 << 20,
 };
-/// At this size a write blocks until the queue is drained into RocksDB.
+/// At this size a write blocks until the queue is drained into RocksDB. While the disk is full, only the bytes count.
 const MAX_SIZE: Size = Size {
     batches: 256,
     bytes: 8 << 20,
@@ -51,6 +52,9 @@ pub(crate) struct Queue {
     draining: Mutex<()>,
     backlog: Backlog,
     deleted_keys: AtomicU64,
+    pub patience: Patience,
+    /// Whether RocksDB refused the last drain.
+    is_refused: AtomicBool,
 }
 
 struct State {
@@ -79,6 +83,8 @@ impl Queue {
             draining: Mutex::new(()),
             backlog: Backlog::default(),
             deleted_keys: AtomicU64::new(0),
+            patience: Patience::default(),
+            is_refused: AtomicBool::new(false),
         }
     }
 
@@ -108,12 +114,16 @@ impl Queue {
     /// Queues a batch, and returns whether [`Queue::drain`] is due. First drains a full queue on this thread, and
     /// sleeps if RocksDB's merges are far behind.
     pub fn push(&self, batch: Arc<WriteBatch>) -> Result<bool, EngineError> {
-        if self.is_full() {
-            let draining = self.draining.lock();
-            // Another thread may have drained the queue while this one waited for the lock.
-            if self.is_full() {
-                self.drain_locked(&draining)?;
-            }
+        if self.is_full() && self.patience.tolerate(self.drain_if_full())?.is_none() {
+            let has_room = || self.bytes() < MAX_SIZE.bytes;
+            let make_room = || {
+                if has_room() {
+                    Ok(())
+                } else {
+                    self.drain_if_full()
+                }
+            };
+            self.patience.retry(make_room)?;
         }
         let bytes = batch.memory_bytes();
         self.backlog.pause(&self.database.db, bytes);
@@ -126,6 +136,20 @@ impl Queue {
         Ok(state.since_last_drain.reaches(DRAIN_THRESHOLD))
     }
 
+    fn drain_if_full(&self) -> Result<(), EngineError> {
+        let draining = self.draining.lock();
+        // Another thread may have drained the queue while this one waited for the lock.
+        if self.is_full() {
+            self.drain_locked(&draining)?;
+        }
+        Ok(())
+    }
+
+    /// Whether RocksDB refuses batches, and half of the room for them is used.
+    pub fn is_choking(&self) -> bool {
+        self.is_refused.load(Relaxed) && self.bytes() >= MAX_SIZE.bytes / 2
+    }
+
     fn is_full(&self) -> bool {
         let state = self.state.lock();
         let batches = state.rows.batches.len();
@@ -135,7 +159,17 @@ impl Queue {
 
     /// Inserts all batches into RocksDB that were queued before the call. After an error they stay queued.
     pub fn drain(&self) -> Result<(), EngineError> {
+        self.patience.retry(|| self.drain_now())
+    }
+
+    /// Like [`Queue::drain`], but fails instead of waiting for space.
+    pub fn drain_now(&self) -> Result<(), EngineError> {
         self.drain_locked(&self.draining.lock())
+    }
+
+    /// Like [`Queue::drain`], but returns false instead of waiting for space.
+    pub fn try_drain(&self) -> Result<bool, EngineError> {
+        Ok(self.patience.tolerate(self.drain_now())?.is_some())
     }
 
     /// Writes all queued batches to RocksDB atomically. The guard proves that the caller holds the `draining` lock.
@@ -150,6 +184,11 @@ impl Queue {
         };
         if batches.is_empty() {
             return Ok(());
+        }
+
+        // Asking is cheaper than sorting the same rows for each attempt.
+        if self.is_refused.load(Relaxed) {
+            check_writable(db)?;
         }
 
         let mut db_batch = rocksdb::WriteBatch::with_capacity_bytes(bytes);
@@ -186,8 +225,9 @@ impl Queue {
         let mut options = WriteOptions::default();
         // After a crash the raft log replays the batches, so RocksDB needs no log of its own.
         options.disable_wal(true);
-        db.write_opt(db_batch, &options)
-            .map_err(|cause| engine_error("write a batch", &cause))?;
+        let written = db.write_opt(db_batch, &options);
+        self.is_refused.store(written.is_err(), Relaxed);
+        written.map_err(|cause| engine_error("write a batch", &cause))?;
 
         // Readers switch to a snapshot with the inserted batches. Batches that were queued meanwhile stay on top of it.
         let base = DbSnapshot::of(&self.database, generation);
@@ -211,6 +251,6 @@ impl Queue {
 impl Drop for Queue {
     /// Drains the queue, so that RocksDB flushes its batches on close. If that fails, the raft log replays them.
     fn drop(&mut self) {
-        let _ = self.drain();
+        let _ = self.drain_now();
     }
 }

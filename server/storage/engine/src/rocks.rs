@@ -15,13 +15,14 @@ use bytes::Bytes;
 use mvcc::{Cursor, Engine, EngineError, Family, Fault, Read, WriteBatch};
 use rocksdb::{
     AsRawPtr, BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, ErrorKind, FlushOptions,
-    ReadOptions, ReadTier, WriteOptions,
+    ReadOptions, ReadTier,
 };
 use rustix::fs::{FlockOperation, fcntl_lock};
 
 use crate::{
     backlog::{self, Backlog},
     fault::fault_of_message,
+    full_disk::check_writable,
     gaps::Gaps,
     layout::{self, OpenError},
     manifest,
@@ -63,7 +64,7 @@ pub struct RocksEngine {
     flusher: Worker,
     /// Merges the tombstones and old rows of family `cur` away.
     merger: Worker,
-    queue: Arc<Queue>,
+    pub(crate) queue: Arc<Queue>,
     pub(crate) parts: Parts,
     /// The total time spent writing batches, in nanoseconds.
     write_nanos: AtomicU64,
@@ -123,9 +124,12 @@ impl RocksEngine {
         let to_flush = Arc::clone(&queue);
         let to_merge = Arc::clone(&queue);
         Self {
-            drainer: Worker::new("engine-write", move || to_drain.drain()),
+            drainer: Worker::new("engine-write", move || to_drain.try_drain().map(drop)),
             flusher: Worker::new("engine-flush", move || flush(&to_flush)),
-            merger: Worker::new("engine-merge", move || merge(&to_merge, &[Family::Current])),
+            merger: Worker::new("engine-merge", move || {
+                let merged = merge(&to_merge, &[Family::Current]);
+                to_merge.patience.tolerate(merged).map(drop)
+            }),
             queue,
             parts: Parts::default(),
             write_nanos: AtomicU64::new(0),
@@ -260,6 +264,24 @@ impl RocksEngine {
         self.queue.drain()
     }
 
+    /// Like [`RocksEngine::drain`], but returns false instead of waiting for space.
+    ///
+    /// # Errors
+    /// RocksDB accepts no more writes.
+    pub fn try_drain(&self) -> Result<bool, EngineError> {
+        self.queue.try_drain()
+    }
+
+    /// Chooses whether writes and flushes wait while the disk is full. Otherwise they fail, also those that wait now.
+    pub fn wait_for_space(&self, waits: bool) {
+        self.queue.patience.set(waits);
+    }
+
+    /// Whether the disk is full, and writes will soon have to wait because the memory for their rows is used up too.
+    pub fn is_choking(&self) -> bool {
+        self.queue.is_choking()
+    }
+
     /// Starts to merge the tombstones of deleted keys away, if there are many beside the `live_keys`. Gaps hide only
     /// long runs of tombstones from a scan, and each gap still costs a seek.
     ///
@@ -295,30 +317,10 @@ impl RocksEngine {
         self.queue.database().location.path()
     }
 
-    /// Why a background flush or merge has failed, if one has since the engine was opened. Data may then be missing on
-    /// disk: the process must exit.
+    /// The error of a background flush or merge that has stopped RocksDB. Unless the disk is only full, data may be
+    /// missing on it: the process must exit.
     pub fn background_error(&self) -> Option<EngineError> {
-        const ACTION: &str = "flush or merge files";
-        let count = self
-            .db()
-            .property_int_value(rocksdb::properties::BACKGROUND_ERRORS);
-        // The property always exists. If reading it fails, the next write reports the error.
-        count.ok().flatten().filter(|count| *count > 0)?;
-
-        // RocksDB tells the error that has stopped it only to a write. This one is empty, and never waits.
-        let mut options = WriteOptions::default();
-        options.disable_wal(true);
-        options.set_no_slowdown(true);
-        let empty = rocksdb::WriteBatch::default();
-        Some(match self.db().write_opt(empty, &options) {
-            Err(cause) if cause.kind() != ErrorKind::Incomplete => engine_error(ACTION, &cause),
-            // Some errors, such as a merge's on a full disk, do not stop writes.
-            _ => {
-                let log = self.path().join("LOG");
-                let cause = format!("it could not write to its disk; {} says why", log.display());
-                EngineError::new(ACTION, cause)
-            }
-        })
+        (count_background_errors(self.db()) > 0).then(|| check_writable(self.db()).err())?
     }
 
     /// The total time spent writing batches since the engine was opened, including the waits for RocksDB when
@@ -378,6 +380,13 @@ pub(crate) fn family_properties(db: &DB, property: &str) -> impl Iterator<Item =
     })
 }
 
+/// The number of flushes and merges that have failed since the database was opened.
+fn count_background_errors(db: &DB) -> u64 {
+    let count = db.property_int_value(rocksdb::properties::BACKGROUND_ERRORS);
+    // The property always exists. If reading it fails, the next write reports the error.
+    count.ok().flatten().unwrap_or_default()
+}
+
 fn open(path: &Path, options: &Options) -> Result<DB, rocksdb::Error> {
     let (mut db_options, families) = database_options(options);
     db_options.create_if_missing(true);
@@ -416,12 +425,17 @@ pub(crate) fn engine_error(action: impl Into<String>, cause: &rocksdb::Error) ->
 
 /// Flushes all families atomically and waits for it. A crash leaves either the whole flush or none of it.
 fn flush(queue: &Queue) -> Result<(), EngineError> {
-    queue.drain()?;
+    queue.patience.retry(|| flush_now(queue))
+}
+
+fn flush_now(queue: &Queue) -> Result<(), EngineError> {
+    queue.drain_now()?;
     let db = &queue.database().db;
     let families: Result<Vec<_>, _> = Family::ALL
         .into_iter()
         .map(|family| handle(db, family))
         .collect();
+    check_writable(db)?;
     let mut options = FlushOptions::default();
     options.set_wait(true);
     // The failpoints have etcd's names, and a flush is the counterpart of etcd's backend commit.
@@ -431,9 +445,9 @@ fn flush(queue: &Queue) -> Result<(), EngineError> {
     flushed.map_err(|cause| engine_error("flush all families", &cause))
 }
 
-/// Rewrites all files of these families, without their deleted rows.
+/// Rewrites all files of these families, without their deleted rows. It does not wait for space.
 fn merge(queue: &Queue, families: &[Family]) -> Result<(), EngineError> {
-    queue.drain()?;
+    queue.drain_now()?;
     let db = &queue.database().db;
     let mut options = CompactOptions::default();
     // Rewrite each file of the last level once, so that it drops deleted rows. By default RocksDB skips the files that no
@@ -441,16 +455,30 @@ fn merge(queue: &Queue, families: &[Family]) -> Result<(), EngineError> {
     options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
     // Let RocksDB's automatic compactions continue meanwhile, so that writes need not wait for this one.
     options.set_exclusive_manual_compaction(false);
-    for family in families {
-        db.compact_range_cf_opt(handle(db, *family)?, None::<&[u8]>, None::<&[u8]>, &options);
+    // RocksDB's C interface returns no result. A family that fails may fit once the others have freed their space.
+    let merge_all = || {
+        let errors_before = count_background_errors(db);
+        for family in families {
+            check_writable(db)?;
+            db.compact_range_cf_opt(handle(db, *family)?, None::<&[u8]>, None::<&[u8]>, &options);
+        }
+        check_writable(db).map(|()| count_background_errors(db) == errors_before)
+    };
+    if merge_all()? || merge_all()? {
+        return Ok(());
     }
-    Ok(())
+    // Each other error stops RocksDB.
+    Err(EngineError {
+        fault: Fault::FullDisk,
+        ..EngineError::new("merge files", "the disk has no room for the new files")
+    })
 }
 
 impl Drop for RocksEngine {
     /// Aborts a running merge, for which a shutdown would otherwise wait. RocksDB then keeps the merge's input files.
     #[allow(unsafe_code)]
     fn drop(&mut self) {
+        self.wait_for_space(false);
         // SAFETY: the database is open, and the call is thread-safe and does not keep the pointer.
         unsafe { librocksdb_sys::rocksdb_disable_manual_compaction(self.db().as_raw_ptr()) }
     }
@@ -630,8 +658,8 @@ mod tests {
         let mut content = fs::read(&table).unwrap();
         content[10] ^= 1;
         fs::write(&table, content).unwrap();
-        engine.defragment().unwrap();
-        let damage = engine.background_error().unwrap();
+        let damage = engine.defragment().unwrap_err();
+        assert_eq!(engine.background_error().as_ref(), Some(&damage));
         assert_eq!(damage.fault, Fault::Data);
         assert!(damage.cause.contains(&name), "{damage}");
     }

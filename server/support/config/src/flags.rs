@@ -340,8 +340,8 @@ flags! {
             "Set by the operator: UID of the EtcdCluster that this member belongs to.";
         "cairn-termination-log" Text, "/dev/termination-log", Works,
             "Path to the file from which the kubelet reads why the member exited.";
-        "cairn-wal-segment-bytes" Uint, "67108864", Works,
-            "Size of one write-ahead log (WAL) file, in bytes.";
+        "cairn-wal-segment-bytes" Uint, "0", Works,
+            "Size of one write-ahead log (WAL) file, in bytes; 0 means 64 MiB, or a 32nd of a volume below 2 GiB.";
         "cairn-client-memory-bytes" Uint, "0", Works,
             "Memory budget in bytes for the connections, streams, requests, responses and watch events of clients; 0 means half of the available memory.";
         "cairn-cache-bytes" Uint, "0", Works,

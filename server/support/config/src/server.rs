@@ -124,8 +124,10 @@ pub struct Config {
     pub max_learners: usize,
     /// Number of log entries kept for lagging members.
     pub catch_up_entries: u64,
-    /// The size of a WAL segment, in bytes. It also determines how much of the log is kept.
-    pub wal_segment_bytes: u64,
+    /// The size of a WAL segment, in bytes. It also determines how much of the log is kept. `None` follows the volume.
+    pub wal_segment_bytes: Option<u64>,
+    /// The limit of the container's memory. It is no flag: the server looks it up.
+    pub memory_limit: Option<u64>,
     /// The memory budget for all that clients hold: connections, streams, requests, responses and events. 0 means half of
     /// the available memory.
     pub client_memory_bytes: u64,
@@ -311,10 +313,7 @@ impl Config {
             advertise_peer,
             advertise_client: flags.url_texts("advertise-client-urls")?,
             join: flags.text("initial-cluster-state") == "existing",
-            cluster_token: match &discovery {
-                Some(Discovery::Registry(registry)) => registry.token.clone(),
-                _ => flags.text("initial-cluster-token"),
-            },
+            cluster_token: read_cluster_token(flags, discovery.as_ref()),
             discovery,
             strict_reconfig: flags.bool("strict-reconfig-check"),
             drain_when_unhealthy: flags.bool("cairn-drain-when-unhealthy"),
@@ -331,6 +330,7 @@ impl Config {
             max_learners: flags.number("max-learners")?,
             catch_up_entries: flags.number("snapshot-catchup-entries")?,
             wal_segment_bytes: read_segment_bytes(flags)?,
+            memory_limit: None,
             client_memory_bytes: read_client_memory(flags)?,
             cache_bytes: read_cache_bytes(flags)?,
             oidc_file: flags.path("cairn-oidc-file"),
@@ -606,10 +606,17 @@ fn read_max_streams(flags: &FlagValues<'_>) -> Result<u32, Error> {
     })
 }
 
-fn read_segment_bytes(flags: &FlagValues<'_>) -> Result<u64, Error> {
+fn read_cluster_token(flags: &FlagValues<'_>, discovery: Option<&Discovery>) -> String {
+    match discovery {
+        Some(Discovery::Registry(registry)) => registry.token.clone(),
+        _ => flags.text("initial-cluster-token"),
+    }
+}
+
+fn read_segment_bytes(flags: &FlagValues<'_>) -> Result<Option<u64>, Error> {
     let bytes = flags.number("cairn-wal-segment-bytes")?;
-    if SEGMENT_BYTES_RANGE.contains(&bytes) {
-        return Ok(bytes);
+    if bytes == 0 || SEGMENT_BYTES_RANGE.contains(&bytes) {
+        return Ok((bytes > 0).then_some(bytes));
     }
     let (min, max) = SEGMENT_BYTES_RANGE.into_inner();
     Err(Error::Invalid(format!(

@@ -63,7 +63,7 @@ fn run(config: &Config, output: &Path) -> anyhow::Result<()> {
     // Build under a temporary name, so that a directory with the final name is always complete.
     let temporary_dir = temporary_path(output)?;
     remove_interrupted_export(&temporary_dir)?;
-    let exported = write_data_dir(&paths, &temporary_dir, config.wal_segment_bytes)
+    let exported = write_data_dir(&paths, &temporary_dir, datadir::segment_bytes(config))
         .inspect(|()| failpoint::EXPORT_BEFORE_RENAME.hit())
         .and_then(|()| Ok(fs::rename(&temporary_dir, output)?))
         .inspect(|()| failpoint::EXPORT_BEFORE_DIR_SYNC.hit())
