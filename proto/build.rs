@@ -95,7 +95,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     config.field_attribute(".cairnpb.SiteStatus.knows_other_site", only_if_known);
     if env::var_os("CARGO_FEATURE_GRPC").is_some() {
         let clients = tonic_prost_build::configure().build_server(false);
-        let servers = tonic_prost_build::configure().build_client(false);
+        let servers = tonic_prost_build::configure()
+            .build_client(false)
+            .codec_path("crate::codec::Codec");
         config.service_generator(Box::new(GrpcGenerator {
             clients: clients.service_generator(),
             servers: servers.service_generator(),

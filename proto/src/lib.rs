@@ -9,6 +9,8 @@
 //! Start reading in `proto/etcdserverpb/rpc.proto`, then `raft_internal.proto`. `framed.rs` builds range and watch
 //! responses from stored bytes. `text.rs` formats requests for logs, and `keys.rs` turns a prefix into a range.
 
+#[cfg(feature = "grpc")]
+mod codec;
 pub mod entries;
 pub mod errors;
 pub mod framed;

@@ -43,7 +43,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("budget", Io, ""),
     ("http2", Io, ""),
     ("jwt", Io, ""),
-    ("limiter", Io, "mvcc units"),
+    ("limiter", Io, "budget mvcc units"),
     ("metrics", Io, ""),
     ("reload", Io, ""),
     ("rest", Io, "budget proto"),

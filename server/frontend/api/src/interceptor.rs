@@ -284,6 +284,7 @@ impl Call {
 
         let admission_request = AdmissionRequest {
             client: limiter.client_account(self.client_info.subject(user)),
+            connection: self.client_info.caller.client(),
             prefixes: limiter.prefix_accounts(|prefix| {
                 operations
                     .iter()

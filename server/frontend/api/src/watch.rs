@@ -165,7 +165,8 @@ async fn serve<B: KvBackend>(
             () = &mut has_ended => return Err(status::from_error(Error::MemberUnhealthy)),
             request = requests.message(), if is_receiving => match request.inspect_err(report_error)? {
                 Some(request) => {
-                    watcher_limits.handle(&backend, &mut watch, request).await;
+                    // Boxed, because an idle stream would otherwise keep the memory of this large future.
+                    Box::pin(watcher_limits.handle(&backend, &mut watch, request)).await;
                     // Each step of another call waits for a turn of all busy streams, so keep the turns short.
                     tokio::task::yield_now().await;
                 }

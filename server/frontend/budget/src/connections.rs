@@ -19,7 +19,7 @@ use tracing::{info, warn};
 use crate::{ArrivingRequest, Budget, CALL_BYTES, Exhausted, Held, STREAM_BYTES, pool::Use};
 
 /// The memory of a connection without calls, and what TLS adds.
-const CONNECTION_BYTES: usize = 10 << 10;
+const CONNECTION_BYTES: usize = 7 << 10;
 const TLS_BYTES: usize = 8 << 10;
 
 /// While memory is short, a client is disconnected if it reads less than [`MIN_READ_BYTES`] in this time.
@@ -39,6 +39,8 @@ const SEVERAL_USERS: u64 = 1;
 pub struct Client {
     pub(crate) identity: u64,
     pub(crate) connection: u64,
+    /// Its identity's share of [`crate::Seats`]. 0 in all other pools.
+    pub(crate) weight: u32,
 }
 
 impl Client {
@@ -46,13 +48,23 @@ impl Client {
     pub const SERVER: Self = Self {
         identity: 0,
         connection: 0,
+        weight: 0,
     };
+
+    /// The same connection, as that of an account with a weight. A proxy's connection has calls of many accounts.
+    pub fn weighted(self, account: u64, weight: u32) -> Self {
+        Self {
+            identity: account,
+            weight,
+            ..self
+        }
+    }
 
     #[cfg(test)]
     pub(crate) fn named(name: &str) -> Self {
         Self {
             identity: identity_of(name),
-            connection: 0,
+            ..Self::SERVER
         }
     }
 }
@@ -131,6 +143,7 @@ impl Budget {
         let client = Client {
             identity: identity_of(address),
             connection: self.pools.connections.last_id.fetch_add(1, Relaxed) + 1,
+            weight: 0,
         };
         let memory = &self.pools.memory;
         let connection = Arc::new(Connection {
@@ -259,6 +272,7 @@ impl Connection {
         Client {
             identity,
             connection: self.id,
+            weight: 0,
         }
     }
 

@@ -25,7 +25,7 @@
 //!
 //! Start reading in `pool.rs`, which has the one rule. `requests.rs` and `responses.rs` are the stages.
 //! `connections.rs` says which client a connection belongs to, and closes connections. `run_queues.rs` shares the CPU of
-//! their tasks.
+//! their tasks. `seats.rs` is the pool for the limiter's fair shares.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -35,6 +35,7 @@ mod pool;
 mod requests;
 mod responses;
 mod run_queues;
+mod seats;
 
 use std::{error::Error, sync::Arc};
 
@@ -52,6 +53,7 @@ pub use self::{
     requests::{ArrivingRequest, MIN_COUNTED_OPERATIONS},
     responses::{BuiltResponse, ReadMemory},
     run_queues::scheduled,
+    seats::Seats,
 };
 
 /// Shorter requests and responses are not counted.
@@ -68,8 +70,9 @@ const MAX_WRITE_WEIGHT: usize = 14 << 20;
 pub const WRITE_OVERHEAD_BYTES: usize = 1 << 10;
 /// The memory of an open call: its task, its headers and its buffers. The sizes here are measured, with 2,000 of each.
 const CALL_BYTES: usize = 4 << 10;
-/// The same for a stream. A watch stream takes twice as much.
-const STREAM_BYTES: usize = 10 << 10;
+/// The same for a stream, and what a watch stream adds.
+const STREAM_BYTES: usize = 6 << 10;
+const WATCH_STREAM_BYTES: usize = 7 << 10;
 /// A watcher counts this much, and its keys [`KEY_COPIES`] times: the hub, its index and the permission check keep them.
 const WATCHER_BYTES: usize = 512;
 const KEY_COPIES: usize = 4;
@@ -180,7 +183,9 @@ impl Budget {
 
     /// Counts what a watch stream takes beyond another stream.
     pub fn hold_watch_stream(&self, client: Client) -> Held {
-        self.pools.memory.hold(client, Use::Standing, STREAM_BYTES)
+        self.pools
+            .memory
+            .hold(client, Use::Standing, WATCH_STREAM_BYTES)
     }
 
     /// Counts a watcher until the guard is dropped.

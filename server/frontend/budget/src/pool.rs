@@ -11,6 +11,7 @@
 //! ```
 //!
 //! So a connection that fills the pool stops no other connection of its identity, and an identity stops no other one.
+//! Identities with weights have shares instead of a reserve: up to its share, each may take more than is free.
 //! No decision looks at bystanders: its cost does not grow with the number of clients.
 
 use std::{
@@ -30,6 +31,8 @@ use crate::Client;
 /// The number of steps of a pool that [`Pool::of`] makes.
 const STEPS: usize = 16;
 const RESERVE_STEPS: usize = 4;
+/// The precision of an amount that is divided by a weight.
+const WEIGHT_BITS: u32 = 20;
 
 /// What an amount is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,11 +66,14 @@ struct State {
     /// The identities that wait, by [`Identity::rank`].
     waiting: BTreeSet<(usize, u64)>,
     arrivals: u64,
+    /// The sum over `identities`.
+    weights: usize,
 }
 
 #[derive(Debug, Default)]
 struct Identity {
     held: usize,
+    weight: usize,
     /// Fair queuing: a waiter's turn comes after what its connection holds, and has waited for before.
     queue: BTreeMap<Turn, Waiter>,
     /// The position of the waiter that was served last.
@@ -142,6 +148,12 @@ impl Pool {
     /// The rule of this module.
     fn admits(&self, state: &State, client: Client, purpose: Use, amount: usize) -> bool {
         let (_, used) = self.open_and_used(state);
+        if client.weight > 0 {
+            let own = state.identities.get(&client.identity);
+            let share = |own: &Identity| self.size * own.weight / state.weights;
+            return used + amount <= self.size
+                || own.is_none_or(|own| own.held == 0 || own.held + amount <= share(own));
+        }
         let ((size, step), used) = match purpose {
             Use::Standing => ((self.size, self.step), state.used.iter().sum()),
             Use::Request => (self.room(state), used),
@@ -286,7 +298,13 @@ impl Pool {
 impl State {
     /// Changes the accounts of a client, and keeps [`State::waiting`] in order.
     fn edit<T>(&mut self, client: Client, edit: impl FnOnce(&mut Identity, &mut Share) -> T) -> T {
-        let identity = self.identities.entry(client.identity).or_default();
+        let identity = self.identities.entry(client.identity).or_insert_with(|| {
+            self.weights += client.weight as usize;
+            Identity {
+                weight: client.weight as usize,
+                ..Identity::default()
+            }
+        });
         let share = self.connections.entry(client).or_default();
         if let Some(rank) = identity.rank() {
             self.waiting.remove(&(rank, client.identity));
@@ -295,6 +313,7 @@ impl State {
         if let Some(rank) = identity.rank() {
             self.waiting.insert((rank, client.identity));
         } else if identity.held == 0 {
+            self.weights -= identity.weight;
             self.identities.remove(&client.identity);
         }
         if *share == Share::default() {
@@ -334,10 +353,14 @@ impl State {
 }
 
 impl Identity {
-    /// What it would hold with its first waiter served. `None` if it does not wait.
+    /// What it would hold with its first waiter served, for each unit of its weight. `None` if it does not wait.
     fn rank(&self) -> Option<usize> {
         let (_, first) = self.queue.first_key_value()?;
-        Some(self.held + first.amount)
+        Some(match (self.weight, self.held) {
+            (0, held) => held + first.amount,
+            (_, 0) => 0,
+            (weight, held) => ((held + first.amount) << WEIGHT_BITS) / weight,
+        })
     }
 }
 
@@ -375,7 +398,11 @@ impl Held {
         let (pool, old) = (&self.pool, self.amount);
         let is_admitted = amount <= old
             || pool.change(|state| {
-                let is_admitted = pool.admits(state, self.client, self.purpose, amount - old);
+                // Within a share, nothing is claimed for a large waiter, so nothing may overtake it.
+                let own = state.identities.get(&self.client.identity);
+                let must_queue = own.is_some_and(|own| own.weight > 0 && !own.queue.is_empty());
+                let is_admitted =
+                    !must_queue && pool.admits(state, self.client, self.purpose, amount - old);
                 if is_admitted {
                     state.count(self.client, self.purpose, old, amount);
                 }
@@ -418,6 +445,7 @@ mod tests {
         Client {
             identity,
             connection,
+            weight: 0,
         }
     }
 
@@ -487,7 +515,7 @@ mod tests {
         let pool = Pool::of(1600);
         let mut small = take_all(&pool, client(1, 0), Use::Work);
         let waiting_pool = Arc::clone(&pool);
-        let large = tokio::spawn(async move { waiting_pool.take(client(2, 0), 1000).await });
+        let large = tokio::spawn(async move { waiting_pool.take(client(2, 0), 900).await });
         yield_now().await;
         // Each small amount that ends is asked for again at once.
         for _ in 0..1000 {
@@ -495,7 +523,7 @@ mod tests {
             small.extend(pool.try_take(client(1, 0), Use::Work, 1));
         }
         assert!(!pool.has_waiters());
-        assert_eq!(large.await.unwrap().amount(), 1000);
+        assert_eq!(large.await.unwrap().amount(), 900);
     }
 
     #[tokio::test]

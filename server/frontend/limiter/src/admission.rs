@@ -2,15 +2,14 @@
 
 use std::{fmt, iter::once, sync::Arc, time::Duration};
 
+use budget::{Client, Held};
 use scopeguard::{ScopeGuard, guard};
 use tokio::{
     sync::OwnedSemaphorePermit,
     time::{Instant, sleep, sleep_until, timeout_at},
 };
 
-use crate::{
-    Account, AddedBytesFn, Limiter, Room, Subject, shares::SeatTicket, stored::StorageReservation,
-};
+use crate::{Account, AddedBytesFn, Limiter, Room, Subject, stored::StorageReservation};
 
 /// Maximum estimated memory of one client's waiting calls. Further calls that would wait are refused at once.
 const MAX_WAITING_BYTES: usize = 16 << 20;
@@ -42,6 +41,8 @@ const AVERAGE_WINDOW: u32 = 8;
 pub struct AdmissionRequest<'a> {
     /// The caller's account.
     pub client: Arc<Account>,
+    /// Among the calls of an account that wait for seats, connections take turns.
+    pub connection: Client,
     /// The accounts of the prefixes that the call uses, from [`Limiter::prefix_accounts`].
     pub prefixes: Vec<Arc<Account>>,
     /// The size of the request.
@@ -182,7 +183,7 @@ pub struct Permit {
     /// When the call was admitted, if it is a write that counts toward concurrency limits.
     write_began: Option<Instant>,
     _concurrency_permits: Vec<OwnedSemaphorePermit>,
-    _fair_share_seats: Option<SeatTicket>,
+    _fair_share_seats: Option<Held>,
     storage_reservations: Vec<StorageReservation>,
 }
 
@@ -269,7 +270,10 @@ impl Limiter {
     pub async fn admit(&self, request: AdmissionRequest<'_>) -> Result<Permit, Refusal> {
         let client = &request.client;
         let now = Instant::now();
-        let mut max_wait = self.accounts.read().rules.max_wait();
+        let (mut max_wait, seats) = {
+            let accounts = self.accounts.read();
+            (accounts.rules.max_wait(), accounts.seats.clone())
+        };
         if let Some(deadline) = request.deadline {
             let time_left = deadline.saturating_duration_since(now);
             max_wait = max_wait.min(time_left.mul_f64(MAX_WAIT_FRACTION));
@@ -298,17 +302,16 @@ impl Limiter {
         let permits = acquire_concurrency(&request, &mut waiting, wait_deadline).await?;
 
         // Locks and streams take no seats of the fair share.
-        let seat_count = request.seats(bytes, average_write_time);
-        let mut seat = if request.is_concurrency_limited {
-            self.shares
-                .request_seats(client.id, weight, seat_count, now)
-        } else {
-            None
-        };
-        if let Some(seat) = seat.as_mut().filter(|seat| !seat.is_granted()) {
-            waiting.charge_once()?;
-            if timeout_at(wait_deadline, seat.wait()).await.is_err() {
-                return Err(client.refuse(Reason::FairShare, Some(RETRY_AFTER)));
+        let mut seat = None;
+        if let Some(seats) = seats.filter(|_| request.is_concurrency_limited) {
+            let count = request.seats(bytes, average_write_time);
+            let holder = request.connection.weighted(client.id, weight);
+            seat = seats.try_take(holder, count, now);
+            if seat.is_none() {
+                waiting.charge_once()?;
+                let taken = timeout_at(wait_deadline, Box::pin(seats.take(holder, count))).await;
+                seat =
+                    Some(taken.map_err(|_| client.refuse(Reason::FairShare, Some(RETRY_AFTER)))?);
             }
         }
 

@@ -1,6 +1,6 @@
 //! Limits for each client and prefix, and fair shares of a busy server.
 //!
-//! Owns: the file of `--cairn-limits-file`, the account of each client and prefix, and the order in which calls wait.
+//! Owns: the file of `--cairn-limits-file`, the account of each client and prefix, and how many seats a call takes.
 //!
 //! ```text
 //!  call ──> rates ──────────> concurrency ──> fair share ──> stored bytes ──> runs ──> Permit::finish
@@ -23,14 +23,15 @@ mod bucket;
 mod history;
 mod leases;
 mod rules;
-mod shares;
+
 mod stored;
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
+use budget::Seats;
 use parking_lot::RwLock;
 
-use self::{account::StorageLimit, shares::Shares};
+use self::account::StorageLimit;
 pub use self::{
     account::{Account, LimitSlot, Subject, Usage},
     admission::{AdmissionRequest, Permit, Reason, Refusal},
@@ -49,7 +50,7 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 #[derive(Default)]
 pub struct Limiter {
     accounts: RwLock<Accounts>,
-    shares: Arc<Shares>,
+
     storage_usage: Arc<StorageUsage>,
     /// The prefixes of all users, also of those without an account.
     user_prefixes: RwLock<Vec<stored::TrackedPrefix>>,
@@ -59,6 +60,8 @@ pub struct Limiter {
 #[derive(Default)]
 struct Accounts {
     rules: Rules,
+    /// `None` while fair shares are off.
+    seats: Option<Arc<Seats>>,
     /// Users and addresses have separate maps, so that a flood of addresses cannot displace users.
     users: HashMap<Subject, Arc<Account>>,
     addresses: HashMap<Subject, Arc<Account>>,
@@ -106,7 +109,10 @@ impl Limiter {
                 .map_or_else(|| Account::new(subject), Arc::clone)
         });
         accounts.prefixes = prefixes.collect();
-        self.shares.set_seats(rules.seats());
+        // Running calls keep the seats that they have.
+        if accounts.rules.seats() != rules.seats() {
+            accounts.seats = rules.seats().map(|count| Arc::new(Seats::new(count)));
+        }
         accounts.rules = rules;
         for account in accounts.all() {
             self.apply_rule(&accounts.rules, account);

@@ -4,6 +4,7 @@
 
 use std::{net::Ipv4Addr, sync::Arc, time::Duration};
 
+use budget::Client;
 use futures::{FutureExt, future::join_all, poll};
 use limiter::{
     AdmissionRequest, IDLE_TIMEOUT, Limiter, MAX_ACCOUNTS, Permit, Reason, Refusal, Rules, Subject,
@@ -32,6 +33,7 @@ async fn admit_bytes(
     let has_prefix = |prefix: &[u8]| key.as_bytes().starts_with(prefix);
     let request = AdmissionRequest {
         client: limiter.client_account(user(name)),
+        connection: Client::SERVER,
         prefixes: limiter.prefix_accounts(has_prefix),
         bytes,
         operations: 1,
@@ -293,6 +295,7 @@ async fn refusal_arrives_before_deadline() {
     let deadline = Instant::now() + Duration::from_millis(500);
     let request = AdmissionRequest {
         client: limiter.client_account(user("a")),
+        connection: Client::SERVER,
         prefixes: Vec::new(),
         bytes: 0,
         operations: 1,
@@ -434,6 +437,7 @@ async fn fast_writes_take_more_seats_than_slow_ones() {
     let put = || {
         limiter.admit(AdmissionRequest {
             client: limiter.client_account(user("writer")),
+            connection: Client::SERVER,
             prefixes: Vec::new(),
             bytes: 100,
             operations: 1,
@@ -468,6 +472,7 @@ async fn long_scans_and_transactions_run_one_at_a_time() {
         let admit_long_call = || {
             limiter.admit(AdmissionRequest {
                 client: limiter.client_account(user("long")),
+                connection: Client::SERVER,
                 prefixes: Vec::new(),
                 bytes: 0,
                 operations,

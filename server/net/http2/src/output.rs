@@ -20,6 +20,8 @@ const BACKLOG_BYTES: usize = 2 * MAX_COPIED_BYTES;
 const MIN_SHARED_BYTES: usize = 4 << 10;
 /// Capacity that an idle connection keeps.
 const RETAINED_CAPACITY: usize = 4 << 10;
+/// A connection that only renews a lease or waits for events never needs more.
+const INITIAL_CAPACITY: usize = 512;
 
 /// The output of a connection.
 #[derive(Default)]
@@ -148,7 +150,7 @@ impl Output {
 
     fn push_header(&mut self, header: FrameHeader) {
         if self.copy_buffer.capacity() == 0 {
-            self.copy_buffer.reserve(RETAINED_CAPACITY);
+            self.copy_buffer.reserve(INITIAL_CAPACITY);
         }
         let bytes: [u8; FRAME_HEADER_BYTES] = header.encode();
         self.copy_buffer.extend_from_slice(&bytes);

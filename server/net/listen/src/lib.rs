@@ -60,7 +60,7 @@ pub const CLIENT: &str = "client";
 /// The name of peer listeners.
 pub const PEER: &str = "peer";
 /// Peers and probes each get this part of the connections that the limit of open files allows.
-const CONNECTIONS_PER_RESERVED_ONE: usize = 32;
+const CONNECTIONS_PER_RESERVED_ONE: usize = 64;
 /// They get at least this many, or an eighth of all if that is less.
 const MIN_RESERVED_CONNECTIONS: usize = 64;
 /// The first byte of a TLS connection: the record type of a handshake. No HTTP request begins with it.

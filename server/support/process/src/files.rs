@@ -13,7 +13,7 @@ static ORIGINAL_UMASK: std::sync::OnceLock<Mode> = std::sync::OnceLock::new();
 
 /// With this limit of open files or a lower one, the server refuses to start, as etcd does.
 const TOO_FEW_OPEN_FILES: u64 = 150;
-/// An eighth of the limit is reserved for the WAL, the engine and other essential files. It is at least and at most this
+/// A sixteenth of the limit is reserved for the WAL, the engine and other essential files. It is at least and at most this
 /// many file descriptors, but never more than half of the limit.
 const MIN_RESERVED_DESCRIPTORS: u64 = 256;
 const RESERVED_DESCRIPTORS: u64 = 1024;
@@ -126,7 +126,7 @@ fn format_go_mode(mode: u32, type_letter: &str) -> String {
 
 /// The file descriptors that connections may use: all but the reserved ones, and at least half of the limit.
 fn connection_share(limit: u64) -> u64 {
-    let reserved = (limit / 8).clamp(MIN_RESERVED_DESCRIPTORS, RESERVED_DESCRIPTORS);
+    let reserved = (limit / 16).clamp(MIN_RESERVED_DESCRIPTORS, RESERVED_DESCRIPTORS);
     limit.saturating_sub(reserved).max(limit / 2)
 }
 
@@ -148,6 +148,6 @@ mod tests {
     #[test]
     fn connection_share_excludes_reserved_files() {
         let shares = [0, 256, 1024, 4096, u64::MAX].map(connection_share);
-        assert_eq!(shares, [0, 128, 768, 3584, u64::MAX - RESERVED_DESCRIPTORS]);
+        assert_eq!(shares, [0, 128, 768, 3840, u64::MAX - RESERVED_DESCRIPTORS]);
     }
 }
