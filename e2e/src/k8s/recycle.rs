@@ -24,6 +24,8 @@ const VOLUME_JSONPATH: &str = concat!(
     r#"jsonpath={.metadata.name}{" "}{.status.phase}{" "}{.spec.claimRef.uid}{" "}"#,
     r#"{.spec.local.path}{"\n"}"#
 );
+/// All volumes have the policy `Retain`, because no provisioner deletes them. The label `retained` takes its place.
+const NOT_RETAINED: &str = "--selector=!retained";
 /// Makes a volume available again.
 const REMOVE_CLAIM_REF: &str = r#"[{"op": "remove", "path": "/spec/claimRef"}]"#;
 
@@ -50,6 +52,7 @@ fn watch(layout: &Layout, recycled_pvc_by_volume: &mut BTreeMap<String, String>)
             "get",
             "pv",
             "--watch",
+            NOT_RETAINED,
             "--output",
             VOLUME_JSONPATH,
         ])

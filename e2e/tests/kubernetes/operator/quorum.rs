@@ -44,6 +44,7 @@ fn last_copy_on_a_deleted_pvc_is_kept_and_recovered() {
             .to_string()
             .contains("Keep a deleted PVC")
     });
+    fixture.run_ok("kubectl label pv $(kubectl -n prod get pvc db-0 -o jsonpath={.spec.volumeName}) retained=true");
     fixture.run_doc_block("docs/troubleshooting/lost-quorum.md", "db-0.json");
     fixture.run_plugin("recover db --from db-0 --yes");
     fixture.wait_ready_members("db", 3);
