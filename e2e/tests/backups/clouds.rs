@@ -185,7 +185,7 @@ fn back_up_prune_and_restore(mut store: Store, folder: &Path, missing_bucket: &s
         &store,
         &server,
         &folder.join("archiver.log"),
-        &["--keep-last=1"],
+        &["--keep=0s", "--keep-last=1"],
     );
     wait_until("one base", || {
         store.histories()[0]["bases"].as_array().unwrap().len() == 1

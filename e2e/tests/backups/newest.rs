@@ -74,14 +74,14 @@ fn restore_picks_newest_history_or_refuses() {
         let base = store.take_base(&server);
         base["history"].as_str().unwrap().to_owned()
     };
-    // The same token gives the same cluster ID. Two puts end at revision 3, one at 2. The newer history still wins.
+    // The same token gives the same cluster ID. Two puts end at revision 3, one at 2. The newer history is no restore.
     let first = bootstrap_and_back_up("a", 2);
     let second = bootstrap_and_back_up("a", 1);
-    let restore_output = restore(&store, &[]).unwrap();
-    assert_contains(&restore_output, "revision 2 ");
+    assert_contains(&restore(&store, &[]).unwrap_err(), "two clusters");
+    let restore_output = restore(&store, &["--history", &second]).unwrap();
     assert_contains(
         &restore_output,
-        &format!("{first} is older, but has higher"),
+        &format!("of history {second}, last changed at"),
     );
 
     // A history can be restored although its `history.json` is damaged.
@@ -161,4 +161,63 @@ async fn recreated_cluster_with_same_last_entry_starts_history() {
     });
     assert_eq!(last_entries.collect::<Vec<_>>(), [[31, 7, 0]; 4]);
     assert_ne!(bases[0]["history"], bases[1]["history"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn printed_commands_give_one_cluster_with_unused_revisions() {
+    let folder = tempfile::tempdir().unwrap();
+    let store = Store::folder(folder.path());
+    let members = ["a", "b", "c"].map(|name| Member::new(Kind::Cairn, name));
+    let servers = Server::start_cluster(folder.path(), &members);
+    client::put(servers[0].url(), "key", "old").await;
+    store.take_base(&servers[0]);
+    drop(servers);
+
+    // The first restore is never archived, so the second one cannot know its revisions.
+    let mut last_revision = 0;
+    for round in ["first try", "second"] {
+        let round = folder.path().join(round);
+        fs::create_dir(&round).unwrap();
+        let snapshot = format!("--snapshot={}/moment.db", round.display());
+        let printed = store.run_expecting_success(&["restore", &snapshot]);
+        let commands: Vec<&str> = printed
+            .lines()
+            .filter(|line| line.starts_with("  "))
+            .collect();
+        let mut shell = Command::new("sh");
+        shell
+            .args(["-ec", &commands.join("\n")])
+            .current_dir(&round);
+        assert!(
+            shell
+                .env("PATH", format!("{}:/bin", programs_folder().display()))
+                .status()
+                .unwrap()
+                .success()
+        );
+        for name in ["a", "b", "c"] {
+            fs::rename(round.join(format!("{name}.restored")), round.join(name)).unwrap();
+        }
+
+        let servers = Server::start_cluster(&round, &members);
+        assert_eq!(
+            client::get(servers[1].url(), "key", false).await.unwrap(),
+            "old"
+        );
+        client::put(servers[0].url(), "key", "new").await;
+        assert_eq!(
+            client::get(servers[2].url(), "key", false).await.unwrap(),
+            "new"
+        );
+        let revision = client::status(servers[0].url())
+            .await
+            .header
+            .unwrap()
+            .revision;
+        assert!(
+            revision > last_revision + 1000,
+            "{revision} after {last_revision}"
+        );
+        last_revision = revision;
+    }
 }

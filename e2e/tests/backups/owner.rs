@@ -74,3 +74,15 @@ fn store_that_denies_reads_of_missing_objects_is_asked_by_a_listing() {
     store.assert_fails(&["now", "--endpoints", server.url()], "AccessDenied");
     assert!(!proxy.has_seen("PUT "));
 }
+
+#[test]
+fn root_does_not_write_into_the_folder_of_another_user() {
+    let folder = tempfile::tempdir().unwrap();
+    let store = Store::folder(folder.path());
+    fs::create_dir_all(&store.location).unwrap();
+    std::os::unix::fs::chown(&store.location, Some(65534), None).unwrap();
+    for command in ["run", "now", "verify", "check"] {
+        store.assert_fails(&[command], "sudo -u '#65534'");
+    }
+    assert_eq!(fs::read_dir(&store.location).unwrap().count(), 0);
+}

@@ -83,7 +83,13 @@ fn promotion_and_restore_need_neither_old_objects_nor_conditional_writes() {
     assert_success(promoted);
 
     // The restore passes the revisions of the promoted site.
-    let (_server, etcdctl) = store.start_restored(&folder.path().join("restored"), &[]);
+    let history = log.parent().unwrap().file_name().unwrap().to_str().unwrap();
+    let restored = folder.path().join("restored");
+    let (_server, etcdctl) = store.start_restored(&restored, &["--history", history]);
     assert!(put(&etcdctl, "key") > 2_000_000_000);
     assert!(proxy.has_seen("start-after") && !proxy.has_seen("continuation-token"));
+
+    // Without that flag, it asks before it gives older data than the promoted site has.
+    let data_dir = format!("--data-dir={}", restored.join("again").display());
+    store.assert_fails(&["restore", &data_dir], r#"the site "west" has replaced"#);
 }

@@ -423,7 +423,7 @@ fn store_with_private_ca_is_used_and_pruned() {
         &store,
         &server,
         &folder.path().join("archiver.log"),
-        &["--keep-last=2"],
+        &["--keep=0s", "--keep-last=2"],
     );
     wait_until("two bases", || {
         store.histories()[0]["bases"].as_array().unwrap().len() == 2

@@ -21,7 +21,7 @@ use proto::cairnpb::{self, Position};
 use serde::{Deserialize, Serialize};
 
 /// The version of the layout: the first folder of an archive.
-pub(crate) const FORMAT_FOLDER: &str = "v1";
+pub const FORMAT_FOLDER: &str = "v1";
 pub(crate) const HISTORY_FILE: &str = "history.json";
 pub(crate) const BASES_FOLDER: &str = "bases";
 pub(crate) const LOG_FOLDER: &str = "log";

@@ -41,7 +41,8 @@ pub use cloud::Variables;
 pub use coverage::{Cause, Coverage, Gap};
 pub use error::{Error, Failure};
 pub use layout::{
-    Base, BaseName, DamageMark, History, HistoryId, LogName, Manifest, Parent, Verification,
+    Base, BaseName, DamageMark, FORMAT_FOLDER, History, HistoryId, LogName, Manifest, Parent,
+    Verification,
 };
 pub use location::{Location, Provider};
 pub use log::decode_plain as decode_log;

@@ -19,6 +19,8 @@ pub const BACKUP: &str = "backup";
 /// The minimum time between two full backups (bases). More frequent ones cost more than replaying a longer log.
 const MIN_BASE_INTERVAL: Duration = Duration::from_secs(60);
 
+const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
+
 /// A parsed `cairn backup` command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Backup {
@@ -79,8 +81,8 @@ pub enum BackupTask {
 pub struct BackupRun {
     /// Time between two full backups (bases).
     pub base_interval: Duration,
-    /// How long point-in-time restore stays possible.
-    pub keep: Duration,
+    /// How long point-in-time restore stays possible. With `None`, nothing is deleted.
+    pub keep: Option<Duration>,
     /// Numbers of additional bases to keep: newest, hourly, daily, weekly and monthly.
     pub keep_bases: [usize; 5],
     /// Whether each new base is verified.
@@ -110,7 +112,12 @@ pub struct BackupRestore {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RestoreOutput {
     /// A snapshot, for `etcdutl snapshot restore` and the like.
-    Snapshot(PathBuf),
+    Snapshot {
+        /// The file.
+        path: PathBuf,
+        /// The members of the new cluster, if they differ from the old one's: name to peer URLs.
+        initial_cluster: Option<BTreeMap<String, BTreeSet<String>>>,
+    },
     /// The data directory of a member of a new cluster.
     Member {
         /// The data directory.
@@ -266,9 +273,9 @@ struct RunArgs {
     /// The interval between full backups (bases); a restore starts from a base and replays the log after it
     #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = parse_duration)]
     base_interval: Duration,
-    /// How long point-in-time restore stays possible, such as 336h; without any --keep flag nothing is deleted
-    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse_duration)]
-    keep: Duration,
+    /// How long point-in-time restore stays possible, such as 336h; without this flag nothing is deleted
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    keep: Option<Duration>,
     /// Also keep this many of the newest bases
     #[arg(long, value_name = "N", default_value = "0", value_parser = parse_integer::<u32>)]
     keep_last: u32,
@@ -318,13 +325,9 @@ struct RestoreArgs {
     /// The name of this member
     #[arg(long, default_value = "default")]
     name: String,
-    /// The names and peer URLs of the members of the new cluster
-    #[arg(
-        long,
-        value_name = "MEMBERS",
-        default_value = "default=http://localhost:2380"
-    )]
-    initial_cluster: String,
+    /// The names and peer URLs of the members of the new cluster; with --data-dir only one, by default default=http://localhost:2380
+    #[arg(long, value_name = "MEMBERS")]
+    initial_cluster: Option<String>,
     /// The token from which the ID of the new cluster is derived
     #[arg(long, value_name = "TOKEN", default_value = "etcd-cluster")]
     initial_cluster_token: String,
@@ -539,14 +542,28 @@ impl RestoreArgs {
 
         let snapshot = self.snapshot.and_then(non_empty_path);
         let data_dir = self.data_dir.and_then(non_empty_path);
+        let parse = |text: &str| parse_members(text).map_err(|error| error.to_string());
+        let initial_cluster = self.initial_cluster.as_deref().map(parse).transpose()?;
         let output = match (snapshot, data_dir) {
-            (Some(snapshot), None) => RestoreOutput::Snapshot(snapshot),
+            (Some(path), None) => RestoreOutput::Snapshot {
+                path,
+                initial_cluster,
+            },
+            // Each run of the command may restore another state, and members with different states would not notice.
+            (None, Some(_))
+                if initial_cluster
+                    .as_ref()
+                    .is_some_and(|members| members.len() > 1) =>
+            {
+                return Err("--data-dir restores one member. For several, run the command once with --snapshot moment.db \
+                            instead: it prints a command for each member"
+                    .to_owned());
+            }
             (None, Some(data_dir)) => RestoreOutput::Member {
                 data_dir,
                 wal_dir: self.wal_dir.and_then(non_empty_path),
                 name: self.name,
-                initial_cluster: parse_members(&self.initial_cluster)
-                    .map_err(|error| error.to_string())?,
+                initial_cluster: initial_cluster.map_or_else(|| parse(DEFAULT_CLUSTER), Ok)?,
                 token: self.initial_cluster_token,
                 cluster_uid: self.cluster_uid,
             },
@@ -650,6 +667,15 @@ mod tests {
                 "http://",
             ),
             (&["restore", "--archive=/a"], "--data-dir"),
+            (
+                &[
+                    "restore",
+                    "--archive=/a",
+                    "--data-dir=d",
+                    "--initial-cluster=a=http://a:1,b=http://b:1",
+                ],
+                "--snapshot moment.db",
+            ),
             (&["restore", "--archive=/a", "--to", ""], "--to is empty"),
             (&["verify", "--archive=/a", "--history="], "--history is"),
             (
@@ -719,7 +745,7 @@ mod tests {
         };
         assert_eq!(client.endpoints, ["a:1", "b:2", "c:3"]);
         assert!(client.secure && !settings.verify);
-        assert_eq!(settings.keep, Duration::from_secs(90 * 60));
+        assert_eq!(settings.keep, Some(Duration::from_secs(90 * 60)));
         // The counts are newest, hourly, daily, weekly and monthly.
         assert_eq!(settings.keep_bases, [0, 0, 16, 0, 0]);
     }

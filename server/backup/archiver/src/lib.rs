@@ -21,6 +21,7 @@
 mod base;
 mod check;
 mod clocks;
+mod folder_owner;
 mod follow;
 pub mod grammar;
 mod history;
@@ -30,6 +31,7 @@ mod log;
 mod maintenance;
 mod moment;
 mod newest;
+mod next_steps;
 mod owner;
 mod pending;
 mod progress;
@@ -168,6 +170,16 @@ async fn run(backup: &Backup) -> anyhow::Result<()> {
     let new_members =
         |client| Members::new(client).map(|members| members.with_discovery(backup.all_members));
 
+    match backup.task {
+        BackupTask::Run(..)
+        | BackupTask::Now(_)
+        | BackupTask::Verify { .. }
+        | BackupTask::Check { read_only: false } => folder_owner::check(&location)?,
+        BackupTask::Check { read_only: true }
+        | BackupTask::List
+        | BackupTask::Log { .. }
+        | BackupTask::Restore(_) => {}
+    }
     match &backup.task {
         BackupTask::Run(client, settings) => {
             logging::init_default(false)?;
@@ -202,15 +214,15 @@ async fn run(backup: &Backup) -> anyhow::Result<()> {
         BackupTask::Restore(settings) => {
             let output = restore::Output::from_flags(&settings.output)?;
             let target = moment::parse(&settings.to)?;
-            let restored = match output.check_or_reuse()? {
-                Some(earlier_result) => earlier_result,
+            let outcome = match output.check_or_reuse()? {
+                Some(earlier_result) => earlier_result.into(),
                 None => {
                     let folder = backup.scratch_dir.as_deref().unwrap_or(output.folder());
                     let scratch = ScratchDir::new(folder.to_owned())?;
                     match &settings.stdin_sha256 {
-                        Some(sha256) => {
-                            import::import(sha256.clone(), output.clone(), scratch).await?
-                        }
+                        Some(sha256) => import::import(sha256.clone(), output.clone(), scratch)
+                            .await?
+                            .into(),
                         None => {
                             restore::restore(
                                 &open_existing().await?,
@@ -224,7 +236,7 @@ async fn run(backup: &Backup) -> anyhow::Result<()> {
                     }
                 }
             };
-            print_result(backup, &restored, &output.describe(&restored))
+            print_result(backup, &outcome.restored, &outcome.describe(&output))
         }
     }
 }

@@ -53,14 +53,18 @@ impl Maintenance {
         archive_end: watch::Receiver<ArchivePosition>,
     ) -> Self {
         let [last, hourly, daily, weekly, monthly] = settings.keep_bases;
-        let retention = Retention {
-            within: settings.keep,
+        let retention = settings.keep.map(|within| Retention {
+            within,
             last,
             hourly,
             daily,
             weekly,
             monthly,
-        };
+        });
+        if retention.is_none() && settings.keep_bases != [0; 5] {
+            warn!("without --keep nothing is deleted, so the other --keep flags have no effect");
+        }
+        let retention = retention.unwrap_or_default();
         Self {
             monitor: ArchiveMonitor::new(
                 archive.clone(),

@@ -160,6 +160,7 @@ pub(super) async fn find_source(
     if target == Target::Newest {
         // If the user chose the history, warnings about other histories are not needed.
         let others = if history.is_empty() {
+            newest::check_successor(archive, listing).await?;
             all_listings
         } else {
             &[]

@@ -4,6 +4,8 @@
 use anyhow::{Context, bail, ensure};
 use archive::{Archive, Listing};
 
+use succession::history::{ids, is_same};
+
 use super::now;
 
 /// If the clocks of two machines differ by more milliseconds than this (one hour), one of them is wrong.
@@ -59,11 +61,10 @@ fn find_newest(listings: &[Listing]) -> anyhow::Result<Option<&Listing>> {
             "history {id} ends in the future, so it is not known which history is the newest. Check the clock of this \
              machine. {CHOOSE_HINT}"
         );
-        // Only two different clusters make the choice ambiguous. An empty cluster ID is an unknown one.
+        // An empty cluster ID is an unknown one. Equal IDs prove nothing: a copy with the same flags has the same one.
         let newest_cluster = &newest.history.cluster_id;
         let other_cluster = &other.history.cluster_id;
-        if newest_cluster == other_cluster || newest_cluster.is_empty() || other_cluster.is_empty()
-        {
+        if newest_cluster.is_empty() || other_cluster.is_empty() {
             continue;
         }
         // A restored cluster begins after the original ends, at a higher revision. Otherwise the two are unrelated.
@@ -77,6 +78,33 @@ fn find_newest(listings: &[Listing]) -> anyhow::Result<Option<&Listing>> {
         }
     }
     Ok(Some(newest))
+}
+
+/// Fails if the archive records that a standby has replaced the cluster of this history, and so has the newer data.
+pub(super) async fn check_successor(archive: &Archive, listing: &Listing) -> anyhow::Result<()> {
+    let history = &listing.history;
+    let own_ids = ids(&history.lineage);
+    // An unreadable claim must not prevent a restore, which warns of it.
+    let claims = archive
+        .claims(&history.cluster_id)
+        .await
+        .unwrap_or_default();
+    // A restored cluster can have the ID of an ancestor that was replaced.
+    let successor = claims.iter().find(|claim| {
+        own_ids.is_empty()
+            || claim.source_history.is_empty()
+            || is_same(&claim.source_history, own_ids)
+    });
+    match successor {
+        Some(successor) => bail!(
+            "the site {:?} has replaced this cluster at revision {}, and its archive has the later writes. Restore from \
+             there, or give --history {} for the older data here",
+            successor.site,
+            successor.revision,
+            history.id
+        ),
+        None => Ok(()),
+    }
 }
 
 /// Returns a warning for each sign that the cluster had a newer state than the end of the history `chosen`. `listings`

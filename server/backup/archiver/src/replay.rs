@@ -59,6 +59,8 @@ pub(super) type Observer = Box<dyn FnMut(&ReplayedEntry<'_>) -> anyhow::Result<(
 /// deleted.
 pub(super) struct ReplayedState {
     pub machine: Machine<RocksEngine>,
+    /// The first time at which the last entry is known to have been applied, in milliseconds since 1970; 0 if unknown.
+    pub time: i64,
     temp_dir: LockedTempDir,
 }
 
@@ -194,8 +196,10 @@ pub(super) async fn replay(
         download,
     )
     .await;
+    let (machine, time) = apply_task.await??;
     Ok(ReplayedState {
-        machine: apply_task.await??,
+        machine,
+        time,
         temp_dir,
     })
 }
@@ -207,6 +211,8 @@ struct Replayer {
     last: Position,
     /// Whether `last.checksum` is valid. The manifest of a base may lack the checksum of its last entry.
     knows_checksum: bool,
+    /// See [`ReplayedState::time`].
+    time: i64,
     observer: Option<Observer>,
 }
 
@@ -236,6 +242,7 @@ impl Replayer {
                 checksum: manifest.checksum.unwrap_or_default(),
             },
             knows_checksum: manifest.checksum.is_some(),
+            time: base.time(),
             observer,
         })
     }
@@ -311,15 +318,16 @@ impl Replayer {
                     .apply(unapplied, Duration::ZERO, &response_limit)?;
             }
 
+            // The first moment at or after the entry gives the earliest time at which it was applied.
+            let moment = object
+                .moments
+                .iter()
+                .find(|moment| moment.index >= self.last.index);
+            self.time = moment.map_or(0, |moment| moment.since);
             if let (Some(observer), [entry]) = (&mut self.observer, &batch[..]) {
-                // The first moment at or after the entry gives the earliest time at which it was applied.
-                let moment = object
-                    .moments
-                    .iter()
-                    .find(|moment| moment.index >= self.last.index);
                 observer(&ReplayedEntry {
                     entry,
-                    time: moment.map_or(0, |moment| moment.since),
+                    time: self.time,
                     outcome: &outcome,
                 })?;
             }
@@ -354,8 +362,8 @@ impl Replayer {
         Ok(())
     }
 
-    /// Returns the state machine. Fails if the log ended before `stop`.
-    fn finish(mut self, stop: Stop) -> anyhow::Result<Machine<RocksEngine>> {
+    /// Returns the state machine and its time. Fails if the log ended before `stop`.
+    fn finish(mut self, stop: Stop) -> anyhow::Result<(Machine<RocksEngine>, i64)> {
         self.compact_and_flush()?;
         let reached = stop == Stop::End || self.has_reached(stop);
         if !reached {
@@ -364,6 +372,6 @@ impl Replayer {
             let end = format!("the archive ends with revision {revision}, index {index}");
             return Err(anyhow::anyhow!(end)).context("the archive does not have this moment");
         }
-        Ok(self.machine)
+        Ok((self.machine, self.time))
     }
 }

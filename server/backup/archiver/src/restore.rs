@@ -1,6 +1,7 @@
 //! `cairn backup restore`: writes the state at a point in time as a snapshot or a data directory.
 
 use std::{
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
 };
@@ -15,6 +16,8 @@ use tokio::task::spawn_blocking;
 use super::{
     grammar::{BackupRestore, RestoreOutput},
     moment::{self, RestoreSource},
+    next_steps::Outcome,
+    now,
     progress::with_progress,
     replay::replay_from_any_base,
     rows::{AuthRows, RestoredRows},
@@ -24,13 +27,20 @@ use super::{
 /// A restored cluster starts this far above the newest archived revision. Clients may have seen revisions that were
 /// never archived.
 pub(super) const REVISION_MARGIN: u64 = 1_000_000_000;
+/// It starts this much higher for each millisecond of the archive's age. An earlier restore may have served clients
+/// without ever being archived, but no cluster writes that fast for long.
+const REVISIONS_PER_MILLISECOND: u64 = 200;
 /// When the operator runs a restore, this file in the data directory keeps the result in case the pod runs again.
 const RESULT_FILE: &str = "cairn-restored.json";
 
 /// What a restore creates.
 #[derive(Clone)]
 pub(super) enum Output {
-    Snapshot(PathBuf),
+    Snapshot {
+        path: PathBuf,
+        /// The members of the new cluster, if the user has named them.
+        members: Option<Vec<InitialMember>>,
+    },
     Member {
         initial_cluster: InitialCluster,
         target: Target,
@@ -39,12 +49,26 @@ pub(super) enum Output {
     },
 }
 
+fn to_members(initial_cluster: &BTreeMap<String, BTreeSet<String>>) -> Vec<InitialMember> {
+    let members = initial_cluster.iter().map(|(name, urls)| InitialMember {
+        name: name.clone(),
+        peer_urls: urls.iter().cloned().collect(),
+    });
+    members.collect()
+}
+
 impl Output {
     /// # Errors
     /// `--initial-cluster` does not list the member's `--name`.
     pub fn from_flags(output: &RestoreOutput) -> anyhow::Result<Self> {
         match output {
-            RestoreOutput::Snapshot(path) => Ok(Self::Snapshot(path.clone())),
+            RestoreOutput::Snapshot {
+                path,
+                initial_cluster,
+            } => Ok(Self::Snapshot {
+                path: path.clone(),
+                members: initial_cluster.as_ref().map(to_members),
+            }),
             RestoreOutput::Member {
                 data_dir,
                 wal_dir,
@@ -57,15 +81,11 @@ impl Output {
                     initial_cluster.contains_key(name),
                     "--initial-cluster has no member {name:?}: give --name as it stands there"
                 );
-                let members = initial_cluster.iter().map(|(name, urls)| InitialMember {
-                    name: name.clone(),
-                    peer_urls: urls.iter().cloned().collect(),
-                });
                 Ok(Self::Member {
                     cluster_uid: cluster_uid.clone(),
                     initial_cluster: InitialCluster {
                         name: name.clone(),
-                        members: members.collect(),
+                        members: to_members(initial_cluster),
                         token: token.clone(),
                     },
                     target: Target {
@@ -87,7 +107,7 @@ impl Output {
         );
 
         match self {
-            Self::Snapshot(path) => ensure!(
+            Self::Snapshot { path, .. } => ensure!(
                 !path.exists(),
                 "{} exists already: name a file that does not",
                 path.display()
@@ -111,39 +131,10 @@ impl Output {
         Ok(None)
     }
 
-    /// A message for the user that says what was created, and what to do next.
-    pub fn describe(&self, restored: &Restored) -> String {
-        let Restored {
-            revision,
-            index,
-            bump_revision,
-            ..
-        } = restored;
-        match self {
-            Self::Member {
-                initial_cluster,
-                target,
-                ..
-            } => format!(
-                "Restored revision {revision} (index {index}) to {path}. Start the member {} with --data-dir={path}",
-                initial_cluster.name,
-                path = target.data_dir.display()
-            ),
-            Self::Snapshot(path) => format!(
-                "Restored revision {revision} (index {index}) to the snapshot {path}. Create the data directory of each \
-                 member with: cairn snapshot restore {path} --bump-revision {bump_revision} --mark-compacted \
-                 --initial-cluster-token restore-{token:08x} --data-dir …",
-                path = path.display(),
-                // With the ID of a cluster that a standby has once replaced, the restore would be superseded.
-                token = rand::random::<u32>()
-            ),
-        }
-    }
-
     /// The parent folder of the output.
     pub fn folder(&self) -> &Path {
         match self {
-            Self::Snapshot(path) => folder_of(path),
+            Self::Snapshot { path, .. } => folder_of(path),
             Self::Member { target, .. } => folder_of(&target.data_dir),
         }
     }
@@ -159,7 +150,7 @@ pub(super) async fn restore(
     target: plan::Target,
     output: Output,
     scratch: &ScratchDir,
-) -> anyhow::Result<Restored> {
+) -> anyhow::Result<Outcome> {
     // The whole log takes long to list. It is needed only to get around damage, or to explain a refusal.
     let mut listings = moment::list_since(archive, target, Some(target)).await?;
     let source = match moment::find_source(archive, &listings, &settings.history, target).await {
@@ -210,6 +201,9 @@ pub(super) async fn restore(
             }
         }
     }
+    let began = listings.iter().map(Listing::start_time).min();
+    let age_ms = began.map_or(0, |began| now().saturating_sub(began).max(0));
+    let margin = REVISION_MARGIN + age_ms.unsigned_abs() * REVISIONS_PER_MILLISECOND;
     let write_task = spawn_blocking(move || {
         // Move the whole struct into the closure, not only `machine`: the temporary folder must outlive the engine.
         let state = state;
@@ -221,19 +215,29 @@ pub(super) async fn restore(
             history,
             index: published.applied.index,
             revision,
-            bump_revision: later_revision_count.saturating_add(REVISION_MARGIN),
+            bump_revision: later_revision_count.saturating_add(margin),
             // `write_output` sets the ID when it creates a data directory.
             cluster_id: String::new(),
             warnings,
         };
-        write_output(
-            &RestoredRows {
-                state: published.view.snapshot(),
-                users: users.as_ref(),
+        let rows = RestoredRows {
+            state: published.view.snapshot(),
+            users: users.as_ref(),
+        };
+        let members = published.members.voters().map(|member| InitialMember {
+            // A member that has never started has no name.
+            name: if member.name.is_empty() {
+                format!("{:x}", member.id)
+            } else {
+                member.name.clone()
             },
-            &output,
-            restored,
-        )
+            peer_urls: member.peer_urls.clone(),
+        });
+        Ok(Outcome {
+            restored: write_output(&rows, &output, restored)?,
+            time: state.time,
+            members: members.collect(),
+        })
     });
     with_progress(|| "writing the restored database".to_owned(), write_task).await?
 }
@@ -263,7 +267,7 @@ pub(super) fn write_output(
     };
 
     match output {
-        Output::Snapshot(path) => write_snapshot(rows, path)
+        Output::Snapshot { path, .. } => write_snapshot(rows, path)
             .with_context(|| format!("could not write {}", path.display()))?,
         Output::Member {
             initial_cluster,

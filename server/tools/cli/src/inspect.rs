@@ -32,7 +32,10 @@ use archiver::SourceFlags;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use client::{Failover, Login, Members};
-use inspect::{Cluster, Point, Source, Span, State, text::escape};
+use inspect::{
+    Cluster, Point, Source, Span, State,
+    text::{escape, shell_word},
+};
 use jiff::Timestamp;
 use process::{
     command::{self, CommandError, PIPE_CLOSED, SIGNALED, wait_for_signal},
@@ -182,19 +185,6 @@ fn describe(span: &Span) -> String {
     }
 }
 
-/// A name as one word of a command that the user may paste into a shell.
-fn shell_word(name: &[u8]) -> String {
-    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/_.:,+=@-".contains(byte);
-    if !name.is_empty() && name.iter().all(is_plain) {
-        return escape(name);
-    }
-    match str::from_utf8(name) {
-        Ok(text) if text == escape(name) => format!("'{}'", text.replace('\'', r"'\''")),
-        // Within $'…' a shell reads these escapes as bytes.
-        _ => format!("$'{}'", name.escape_ascii()),
-    }
-}
-
 /// The flags that name the snapshot file or the archive, each after a space.
 fn source_flags(source: &SourceFlags) -> String {
     let files = [
@@ -322,21 +312,4 @@ async fn with_progress<T>(describe: impl Fn() -> String, work: impl Future<Outpu
         print_note(ERASE_LINE);
     }
     result
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn shell_word_is_quoted_when_needed() {
-        for (name, expected) in [
-            (&b"/app/config.v1"[..], "/app/config.v1"),
-            (b"", "''"),
-            (b"a b'$(c)", r"'a b'\''$(c)'"),
-            (b"a'\n\x1b\xff", r"$'a\'\n\x1b\xff'"),
-        ] {
-            assert_eq!(shell_word(name), expected);
-        }
-    }
 }

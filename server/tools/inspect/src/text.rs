@@ -77,6 +77,19 @@ pub fn rate(per_second: f64) -> String {
     }
 }
 
+/// A name as one word of a command that the user may paste into a shell.
+pub fn shell_word(name: &[u8]) -> String {
+    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/_.:,+=@-".contains(byte);
+    if !name.is_empty() && name.iter().all(is_plain) {
+        return escape(name);
+    }
+    match str::from_utf8(name) {
+        Ok(text) if text == escape(name) => format!("'{}'", text.replace('\'', r"'\''")),
+        // Within $'…' a shell reads these escapes as bytes.
+        _ => format!("$'{}'", name.escape_ascii()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -98,5 +111,17 @@ mod tests {
         assert_eq!(count(1, "key"), "1 key");
         assert_eq!(count(1_002_003, "key"), "1,002,003 keys");
         assert_eq!([0.0, 0.5, 9.99].map(rate), ["0", "0.5", "10"]);
+    }
+
+    #[test]
+    fn shell_word_is_quoted_when_needed() {
+        for (name, expected) in [
+            (&b"/app/config.v1"[..], "/app/config.v1"),
+            (b"", "''"),
+            (b"a b'$(c)", r"'a b'\''$(c)'"),
+            (b"a'\n\x1b\xff", r"$'a\'\n\x1b\xff'"),
+        ] {
+            assert_eq!(shell_word(name), expected);
+        }
     }
 }

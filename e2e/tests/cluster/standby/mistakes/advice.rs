@@ -174,13 +174,13 @@ fn restore_from_before_a_drill_serves_with_the_printed_flags() {
     west.wait_until_following(&east, "journal");
 
     let root = folder.path().display();
-    let restored = east.run(&format!(
+    let command = format!(
         "backup restore --archive={} --snapshot={root}/moment.db",
         east.archive()
-    ));
-    let printed = format!("{}{}", restored.output, restored.errors);
-    let (_, printed) = printed.split_once("with: cairn ").unwrap();
-    let (printed, _) = printed.split_once(" --data-dir").unwrap();
+    );
+    let printed = east.run(&command).output;
+    let (_, printed) = printed.split_once("  cairn ").unwrap();
+    let (printed, _) = printed.split_once(" --initial-cluster ").unwrap();
     let restore = |east: &mut Site, command: &str| {
         let url = peer_url.as_str().unwrap();
         wipe(folder.path(), east);
