@@ -4,6 +4,7 @@
 //! - [`load::Load`] runs clients and checks their responses.
 //! - [`failpoints`] crashes a member at a chosen step, and [`powerfs::PowerFs`] simulates power cuts.
 //! - [`availability`] gives members lasting faults, and shows what a real client sees of them.
+//! - [`population`] gives thousands of processes to Cairn and to etcd.
 //! - [`migration::Migration`] moves a running etcd to Cairn.
 //! - [`sites::Site`] is a primary or its standby, and a [`Link`] the long way between them.
 //! - [`k8s`] runs a Kubernetes, and [`Helm`] renders charts.
@@ -37,6 +38,7 @@ mod link;
 pub mod load;
 pub mod migration;
 pub mod pages;
+pub mod population;
 pub mod powerfs;
 pub mod previous;
 pub mod process;

@@ -10,6 +10,7 @@ pub(crate) mod lag;
 pub(crate) mod membership;
 pub(crate) mod migrate;
 pub(crate) mod migration;
+pub(crate) mod populations;
 pub(crate) mod standby;
 pub(crate) mod systemd;
 pub(crate) mod takeover;

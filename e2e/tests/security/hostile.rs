@@ -562,17 +562,6 @@ async fn stalled_requests(url: &str) {
     join_all(disconnects).await;
 }
 
-/// Raises the limit of open files to its maximum, here and in the server, for 10,000 connections.
-pub(super) fn raise_file_limit() {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    let raised = Rlimit {
-        current: maximum,
-        maximum,
-    };
-    setrlimit(Resource::Nofile, raised).unwrap();
-}
-
 /// Long watch keys, and long names of contended locks, use only a fixed share of the memory budget.
 #[tokio::test(flavor = "multi_thread")]
 async fn waiters_with_long_keys_leave_memory_for_others() {
@@ -633,7 +622,7 @@ async fn memory_returns_to_the_system_after_a_burst() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "measures memory, alone on the machine: make full SHARD=memory"]
 async fn memory_is_bounded_under_hostile_clients() {
-    raise_file_limit();
+    e2e::population::raise_file_limit();
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(
         Kind::Cairn,

@@ -164,7 +164,7 @@ async fn run_round(template: &Path, plan: &Plan) -> Outcome {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "it needs the whole machine: make full SHARD=hunt"]
 async fn quiet_tenant_is_served_beside_a_greedy_one() {
-    super::hostile::raise_file_limit();
+    e2e::population::raise_file_limit();
     let folder = tempfile::tempdir().unwrap();
     let template = folder.path().join("template");
     write_template(&template).await;

@@ -14,12 +14,14 @@
 //! - `standby.rs` measures a standby beside `etcdctl make-mirror`, here of 2000 MB: `bench --standby 2000`.
 //! - `inspect.rs` measures `cairn du` and `top`, here on a million keys: `bench --inspect 1000000`.
 //! - `availability.rs` measures what a client sees of slow disks and other lasting faults: `bench --availability`.
+//! - `bystanders.rs` measures whether calls cost more beside more watchers, leases or users: `bench --bystanders`.
 //! - `neighbours.rs` measures noisy neighbours, and the cost of client rate limits and of the audit log.
 
 #![allow(clippy::unwrap_used)]
 
 mod availability;
 mod backups;
+mod bystanders;
 mod cluster;
 mod foreign;
 mod inspect;
@@ -119,6 +121,9 @@ struct Arguments {
     /// Measure what a client sees of slow disks and other lasting faults instead (root)
     #[arg(long, conflicts_with_all = ["before", "foreign", "scale", "shapes", "kubernetes", "backups", "migration", "standby", "inspect"])]
     availability: bool,
+    /// Measure what each kind of call costs beside 1,000 and 10,000 connections, watchers, leases or users instead
+    #[arg(long, conflicts_with_all = ["before", "foreign", "scale", "shapes", "kubernetes", "backups", "migration", "standby", "inspect", "availability", "only"])]
+    bystanders: bool,
     /// Save the report to this file
     #[arg(long)]
     keep: Option<PathBuf>,
@@ -521,6 +526,8 @@ async fn main() -> ExitCode {
         scale::print_verdict(&mut bench.report)
     } else if bench.arguments.availability {
         availability::run(&mut bench.report, &bench.arguments)
+    } else if bench.arguments.bystanders {
+        bystanders::run(&mut bench.report, rounds).await
     } else if bench.arguments.shapes {
         shapes::run(&mut bench.report, &bench.arguments).await
     } else if bench.arguments.kubernetes {

@@ -5,7 +5,9 @@ use std::process::Command;
 use e2e::{
     Kind, Process, Server,
     client::{self, channel},
-    free_port, program,
+    free_port,
+    population::raise_file_limit,
+    program,
 };
 use prost::Message;
 use proto::etcdserverpb::{
@@ -19,7 +21,7 @@ use super::{
         DATA, END_STREAM, HEADERS, MAX_WINDOW, NO_FLAGS, RawConnection, WINDOW_UPDATE,
         call_headers, frame, grpc_message,
     },
-    put, raise_file_limit,
+    put,
 };
 
 const FLAGS: [&str; 2] = ["--unsafe-no-fsync", "--cairn-client-memory-bytes=67108864"];
