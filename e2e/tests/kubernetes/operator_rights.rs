@@ -141,6 +141,26 @@ impl ControlPlane {
         )
     }
 
+    /// Waits until the API server's check of owner references knows the CRD. It looks for new kinds every 30 s, and
+    /// until then forbids what the operator in this namespace may do.
+    async fn wait_until_clusters_can_own(&self, namespace: &str) {
+        let owner = json!({
+            "apiVersion": "cairn.dev/v1alpha1", "kind": "EtcdCluster", "name": "db", "uid": "1", "blockOwnerDeletion": true,
+        });
+        let secret = json!({ "metadata": { "name": "owned", "ownerReferences": [owner] } });
+        eventually("an EtcdCluster cannot own a Secret", async || {
+            let request = http::Request::post("/api/v1/namespaces/orders/secrets?dryRun=All")
+                .header("content-type", "application/json")
+                .header(
+                    "impersonate-user",
+                    format!("system:serviceaccount:{namespace}:cairn-operator"),
+                )
+                .body(serde_json::to_vec(&secret).unwrap());
+            self.client.request::<Value>(request.unwrap()).await.ok()
+        })
+        .await;
+    }
+
     /// Creates the EtcdCluster `db`, which accepts the tokens of ServiceAccounts.
     async fn create_etcd_cluster(&self, namespace: &str) {
         let path = format!("/apis/cairn.dev/v1alpha1/namespaces/{namespace}/etcdclusters");
@@ -206,6 +226,9 @@ async fn chart_permissions_allow_every_request() {
         .start_operator(folder.path(), "everywhere", "replicas=1")
         .await;
     cluster_wide_operator.wait_for("acquired the lease");
+    control_plane
+        .wait_until_clusters_can_own("everywhere")
+        .await;
     control_plane.create_etcd_cluster("orders").await;
     let failure_message = "no member was created with the ClusterRole";
     eventually(failure_message, async || {

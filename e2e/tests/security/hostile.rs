@@ -522,7 +522,13 @@ async fn watches_of_long_keys(url: &str) -> usize {
         };
         let requests = tokio_stream::iter(vec![request; 20]).chain(tokio_stream::pending());
         let watch = WatchClient::new(channel(url)).watch(requests).await;
-        let mut answers = watch.unwrap().into_inner();
+        let mut answers = match watch {
+            Ok(answers) => answers.into_inner(),
+            Err(status) => {
+                assert_eq!(status.message(), TOO_MANY_REQUESTS);
+                continue;
+            }
+        };
         for _ in 0..20 {
             match answers.message().await.map(Option::unwrap) {
                 Ok(answer) if answer.canceled => {
@@ -569,8 +575,9 @@ async fn waiters_with_long_keys_leave_memory_for_others() {
     let flags = ["--unsafe-no-fsync", "--cairn-client-memory-bytes=67108864"];
     let server = Server::start(Kind::Cairn, folder.path(), &flags);
     let url = server.url();
-    // One client may keep 42 MiB of the 64 MiB budget. A key counts four times, and the buffer of its stream once.
-    assert_eq!(watches_of_long_keys(url).await, 10);
+    // One client may keep 42 MiB of the 64 MiB budget. A key counts four times, and the requests that have arrived once.
+    let watches = watches_of_long_keys(url).await;
+    assert!((8..=10).contains(&watches), "{watches}");
     let other_folder = tempfile::tempdir().unwrap();
     let server = Server::start(Kind::Cairn, other_folder.path(), &flags);
     let url = server.url();

@@ -329,7 +329,7 @@ const CASES: &[Case] = &[
             "0x60",
         )],
         fires_at_minute: 30,
-        text: "a/b have been unhealthy",
+        text: "a/b have not been healthy",
     },
     Case {
         alert: "EtcdBackupLagging",

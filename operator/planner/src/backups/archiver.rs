@@ -1,7 +1,5 @@
 //! The archiver with its objects, and the order of all steps for backups.
 
-use std::time::Duration;
-
 use crds::quantity;
 
 use crate::{
@@ -16,14 +14,9 @@ use crate::{
         restore::{awaits_bootstrap, current_task_pod_name, placement_pod_name},
         undo::{current_undo, run_undo},
     },
-    facts::{
-        Facts,
-        proof::{is_archive_sealed, writes_ended_at},
-        sites::is_standby,
-    },
+    facts::{Facts, proof::is_storing_last_entries, sites::is_standby},
     safety::allows,
     step::{Step, backup::BackupStep, deferred::first_not_deferred, verdict::Verdict},
-    time::saturating_add,
 };
 
 /// Takes the most urgent backup step that is not deferred after a failure.
@@ -99,22 +92,11 @@ pub(crate) fn can_write_archive(facts: &Facts<'_>) -> bool {
         && maintain_volume(facts) != Some(BackupStep::CreateArchiveVolume)
 }
 
-/// How long the archiver of a hibernated cluster may take to store the last entries.
-const LAST_ENTRIES_TIMEOUT: Duration = Duration::from_mins(3);
-
 /// Whether the archiver keeps running in hibernation: members still stop, or it may have entries that the archive lacks.
 pub(crate) fn awaits_last_entries(facts: &Facts<'_>) -> bool {
     let observed = facts.observed;
     let has_pods = observed.members.values().any(|member| member.pod.is_some());
     observed.spec.hibernated && (has_pods || is_storing_last_entries(facts))
-}
-
-/// Whether the archive is not yet known to have all writes from before the hibernation, and the archiver still has time.
-pub(crate) fn is_storing_last_entries(facts: &Facts<'_>) -> bool {
-    let observed = facts.observed;
-    let is_in_time = writes_ended_at(observed)
-        .is_none_or(|ended_at| observed.now < saturating_add(ended_at, LAST_ENTRIES_TIMEOUT));
-    observed.backups.report.is_some() && is_in_time && !is_archive_sealed(observed)
 }
 
 /// Creates, updates or deletes the archiver's Deployment.

@@ -16,6 +16,9 @@ use crate::{
 /// Older evidence proves nothing. An archiver reports that it lags after one minute.
 const MAX_AGE: Duration = Duration::from_secs(90);
 
+/// How long the archiver of a hibernated cluster may take to store the last entries.
+const LAST_ENTRIES_TIMEOUT: Duration = Duration::from_mins(3);
+
 /// The archiver's lag and the times of conditions are whole seconds, members report to the archiver once a second, and
 /// the operator sees the end of a quorum one pass later.
 const REPORT_PRECISION: Duration = Duration::from_secs(5);
@@ -34,6 +37,14 @@ fn final_index(facts: &Facts<'_>) -> Option<u64> {
     let is_final = running.next().is_none() && !facts.observed.has_quorum();
     let status = facts.status_of(*last).filter(|_| is_final)?;
     Some(status.raft_index)
+}
+
+/// Whether the archive is not yet known to have all writes from before the hibernation, and the archiver still has time.
+pub(crate) fn is_storing_last_entries(facts: &Facts<'_>) -> bool {
+    let observed = facts.observed;
+    let is_in_time = writes_ended_at(observed)
+        .is_none_or(|ended_at| observed.now < saturating_add(ended_at, LAST_ENTRIES_TIMEOUT));
+    observed.backups.report.is_some() && is_in_time && !is_archive_sealed(observed)
 }
 
 /// Whether the status has recorded that the archive has all writes from before the hibernation.

@@ -2,12 +2,12 @@
 //! are scaled to zero. They keep their PVCs, bootstrap records and etcd membership, so they resume as the same members.
 
 use crate::{
-    backups::archiver::is_storing_last_entries,
     facts::{
         Facts,
         members::{
             data_loss, is_hibernated, live_stateful_set, may_have_data, unneeded_leaving_member,
         },
+        proof::is_storing_last_entries,
         quorum,
     },
     message::{Reason, remedy::Remedy, stall::Stall},

@@ -66,8 +66,9 @@ impl World {
         let mut common_leader: Option<u64> = None;
         for host in self.hosts.values().filter(|host| !host.removed) {
             let node = host.node.as_deref()?;
-            // A member that is still paused has not converged, although its state does not change.
-            let is_paused = host.paused_until > self.now;
+            // A member that is still paused has not converged, although its state does not change. Nor has one whose
+            // write is scheduled for the end of a hang.
+            let is_paused = host.paused_until > self.now || !node.appends.is_empty();
             let has_applied_all = node.machine.published().applied.index == applied;
             let leader = node.driver.status().leader;
             let agrees_on_leader =

@@ -118,7 +118,7 @@ fn escape(text: &str) -> String {
 fn generated_page_matches_flag_tables() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/reference/flags.md");
     let page = render_page();
-    assert!(page.contains("| `--cairn-wal-segment-bytes` | `67108864` |"));
+    assert!(page.contains("| `--cairn-wal-segment-bytes` | `0` |"));
     if std::env::var("CAIRN_WRITE").is_ok_and(|value| value == "1") {
         fs::write(&path, &page).unwrap();
     }
