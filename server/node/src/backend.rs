@@ -125,6 +125,10 @@ impl NodeBackend {
             if !is_own {
                 shared.space.take_credit(request_bytes).await;
             }
+            let expected = shared
+                .budget
+                .expect_response(client, self.response_memory(response_bytes));
+            let _response = expected.await.map_err(too_many_requests)?;
             // The expected size of the response counts too, so requests with large responses wait for each other.
             let reservation = shared
                 .budget

@@ -27,6 +27,8 @@ use super::{
 const MAX_SMALL_RANGE_KEYS: i64 = 16;
 /// Estimated bytes for each key that a transaction or a delete returns.
 const RESPONSE_BYTES_PER_KEY: u64 = 256;
+/// The store's size also has the history, so its size for each key is believed only up to this.
+const MAX_MEAN_BYTES_PER_KEY: u64 = 4 << 10;
 
 /// A read of the store whose response may be large.
 pub(super) trait Read: Send + Sized + 'static {
@@ -317,6 +319,18 @@ impl NodeBackend {
             _ => 0,
         };
         usize::try_from(key_count * RESPONSE_BYTES_PER_KEY).unwrap_or(usize::MAX)
+    }
+
+    /// The memory for a response of [`Self::estimate_response_bytes`], if its keys are like the store's other keys. It
+    /// exists twice while it is encoded.
+    pub(super) fn response_memory(&self, estimated_bytes: usize) -> usize {
+        if estimated_bytes == 0 {
+            return 0;
+        }
+        let view = &self.shared().published.load().view;
+        let mean = view.size_in_use().unsigned_abs() / view.key_count().max(1);
+        let keys = estimated_bytes / RESPONSE_BYTES_PER_KEY as usize;
+        keys.saturating_mul(2 * mean.min(MAX_MEAN_BYTES_PER_KEY) as usize)
     }
 
     /// An upper bound of the keys that a transaction returns from its large ranges and deletes, in both branches.

@@ -37,7 +37,10 @@ mod responses;
 mod run_queues;
 mod seats;
 
-use std::{error::Error, sync::Arc};
+use std::{
+    error::Error,
+    sync::{Arc, atomic::AtomicUsize},
+};
 
 use parking_lot::Mutex;
 
@@ -51,7 +54,7 @@ pub use self::{
     machine::{cgroup_limit, default_bytes},
     pool::Held,
     requests::{ArrivingRequest, MIN_COUNTED_OPERATIONS},
-    responses::{BuiltResponse, ReadMemory},
+    responses::{BuiltResponse, ExpectedResponse, ReadMemory},
     run_queues::scheduled,
     seats::Seats,
 };
@@ -106,6 +109,8 @@ struct Pools {
     memory: Arc<Pool>,
     /// The memory of large responses that are between two holders.
     handovers: Mutex<Vec<Arc<Mutex<Held>>>>,
+    /// The part of `memory` that is only reserved, for the responses to writes.
+    expected_bytes: AtomicUsize,
     /// The connections with open calls. They cannot be closed to make room, so one identity must not have all.
     busy_connections: Arc<Pool>,
     /// These three bound queues that serve in order of arrival: the raft log, and the blocking threads.
@@ -136,6 +141,7 @@ impl Budget {
         let pools = Arc::new(Pools {
             memory: Pool::of(bytes - bytes / 8),
             handovers: Mutex::default(),
+            expected_bytes: AtomicUsize::new(0),
             busy_connections: Pool::with_reserve(connections.saturating_sub(4 * step), step),
             writes: Pool::of(MAX_PENDING_WRITE_BYTES),
             read_threads: Pool::with_reserve(READS_PER_CORE * cores, cores.div_ceil(2)),
@@ -162,7 +168,7 @@ impl Budget {
         self.pools.memory.largest()
     }
 
-    /// Waits until a write may be proposed. It also waits until there is memory for a response of the expected size.
+    /// Waits until a write may be proposed.
     ///
     /// # Errors
     /// Too many calls wait already.
@@ -174,10 +180,6 @@ impl Budget {
     ) -> Result<Held, Exhausted> {
         let bytes = request_bytes.saturating_add(response_bytes);
         let bytes = bytes.min(MAX_WRITE_WEIGHT) + WRITE_OVERHEAD_BYTES;
-        // This wait comes first, so that no other write waits for a client that does not read.
-        if response_bytes >= MIN_COUNTED_BYTES {
-            self.wait_to_read(client, response_bytes).await?;
-        }
         self.wait_for(&self.pools.writes, client, bytes).await
     }
 

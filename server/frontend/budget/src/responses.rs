@@ -18,6 +18,8 @@ use crate::{Budget, Client, Exhausted, Held, LARGE_RESPONSE_BYTES, MIN_COUNTED_B
 
 /// A part of a stream that has one value of the largest default size.
 const PART_BYTES: usize = 2 << 20;
+/// The size of a write's response is a guess, so it reserves at most the largest response divided by this.
+const EXPECTED_DIVISOR: usize = 3;
 /// The memory of a large response stays reserved for this long after its guard, unless its next holder takes it over.
 const HANDOVER_TIME: Duration = Duration::from_secs(1);
 
@@ -36,6 +38,19 @@ pub struct ReadMemory {
 pub struct BuiltResponse {
     budget: Budget,
     held: Held,
+}
+
+/// The memory that is reserved for the response to a write, until that is applied.
+#[derive(Debug)]
+pub struct ExpectedResponse {
+    budget: Budget,
+    held: Held,
+}
+
+impl Drop for ExpectedResponse {
+    fn drop(&mut self) {
+        (self.budget.pools.expected_bytes).fetch_sub(self.held.amount(), Relaxed);
+    }
 }
 
 impl ReadMemory {
@@ -117,10 +132,32 @@ impl Budget {
         Some(BuiltResponse { budget, held })
     }
 
-    /// The limit for the response to a write, which cannot wait.
+    /// Waits until there is memory for the response to a write. Call it before [`Budget::reserve_write`], so that no other
+    /// write waits for a client that does not read.
+    ///
+    /// # Errors
+    /// Too many calls wait already.
+    pub async fn expect_response(
+        &self,
+        client: Client,
+        bytes: usize,
+    ) -> Result<Option<ExpectedResponse>, Exhausted> {
+        if bytes < MIN_COUNTED_BYTES {
+            return Ok(None);
+        }
+        let bytes = bytes.min(self.max_response_bytes() / EXPECTED_DIVISOR);
+        let held = self.wait_for(&self.pools.memory, client, bytes).await?;
+        self.pools.expected_bytes.fetch_add(held.amount(), Relaxed);
+        let budget = self.clone();
+        Ok(Some(ExpectedResponse { budget, held }))
+    }
+
+    /// The limit for the response to a write, which cannot wait. Writes are applied in turn, so each may use what all
+    /// have reserved.
     pub fn max_write_response_bytes(&self) -> usize {
         let memory = &self.pools.memory;
-        (memory.unused().min(memory.largest())).max(LARGE_RESPONSE_BYTES)
+        let unused = memory.unused() + self.pools.expected_bytes.load(Relaxed);
+        unused.min(memory.largest()).max(LARGE_RESPONSE_BYTES)
     }
 
     /// Counts a response, events or a part of a stream that is made already, unless it is small.
@@ -198,6 +235,20 @@ mod tests {
         // The response of a canceled call reaches no connection.
         drop(build());
         budget.wait_to_read(client, 30 * MIB).await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn writes_with_large_responses_wait_for_each_other() {
+        let budget = Budget::new(64 << 20);
+        let client = budget.add_connection(None).client();
+        let limit = budget.max_write_response_bytes();
+        let expect =
+            || tokio::time::timeout(HANDOVER_TIME, budget.expect_response(client, 50 * MIB));
+        let admitted = [expect().await, expect().await, expect().await];
+        assert!(admitted.iter().all(Result::is_ok) && expect().await.is_err());
+        assert_eq!(budget.max_write_response_bytes(), limit);
+        drop(admitted);
+        assert!(expect().await.is_ok());
     }
 
     #[test]
