@@ -509,9 +509,9 @@ async fn unread_watches(url: &str) {
     concurrent_puts(url, EVENT_BYTES).await;
 }
 
-/// Creates watches with keys of 1 MiB, twenty on each stream. Returns how many were accepted.
+/// Creates watches with keys of 1 MiB, twenty on each stream. Returns the most that existed at the same time.
 async fn watches_of_long_keys(url: &str) -> usize {
-    let mut created = 0;
+    let (mut created, mut most) = (0, 0);
     for _ in 0..LONG_KEY_WATCHES / 20 {
         let create = WatchCreateRequest {
             key: vec![b'k'; MIB].into(),
@@ -529,15 +529,18 @@ async fn watches_of_long_keys(url: &str) -> usize {
                 continue;
             }
         };
+        let of_earlier_streams = created;
         for _ in 0..20 {
+            most = most.max(created);
             match answers.message().await.map(Option::unwrap) {
                 Ok(answer) if answer.canceled => {
                     assert_eq!(answer.cancel_reason, TOO_MANY_REQUESTS)
                 }
                 Ok(_) => created += 1,
-                // The earlier streams keep too many buffers.
+                // The next request does not fit, and the stream ends with its watchers.
                 Err(status) => {
                     assert_eq!(status.message(), TOO_MANY_REQUESTS);
+                    created = of_earlier_streams;
                     break;
                 }
             }
@@ -545,7 +548,7 @@ async fn watches_of_long_keys(url: &str) -> usize {
         // Keep the stream open until the end of the test.
         tokio::spawn(async move { answers.message().await });
     }
-    created
+    most.max(created)
 }
 
 /// Connections that stall in the middle of a request. The server closes them.
@@ -577,7 +580,7 @@ async fn waiters_with_long_keys_leave_memory_for_others() {
     let url = server.url();
     // One client may keep 42 MiB of the 64 MiB budget. A key counts four times, and the requests that have arrived once.
     let watches = watches_of_long_keys(url).await;
-    assert!((8..=10).contains(&watches), "{watches}");
+    assert!((6..=10).contains(&watches), "{watches}");
     let other_folder = tempfile::tempdir().unwrap();
     let server = Server::start(Kind::Cairn, other_folder.path(), &flags);
     let url = server.url();
