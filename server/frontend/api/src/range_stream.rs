@@ -25,7 +25,9 @@ const FIRST_CHUNK_KEYS: i64 = 10;
 /// growth costs CPU: each chunk is a read of its own, with a count.
 const MAX_GROWTH: i64 = 16;
 /// The size of chunks while the memory for clients is short.
-const SHORT_CHUNK_BYTES: usize = 64 << 10;
+const SHORT_CHUNK_BYTES: usize = 16 << 10;
+/// What a chunk of the usual size reserves while it is read, so that other streams do not count on the same room.
+const RESERVED_BYTES: usize = 1536 << 10;
 /// Approximate bytes that a key takes in a chunk besides its data.
 const KEY_OVERHEAD: usize = 32;
 
@@ -131,9 +133,13 @@ async fn send_chunks<B: KvBackend>(
 
     loop {
         chunk_sender.ready().await;
-        if !(backend.budget()).admits_response(chunk_sender.client, target_bytes) {
+        let (budget, client) = (backend.budget(), chunk_sender.client);
+        let _reserved = if budget.admits_response(client, target_bytes) {
+            budget.hold_response(client, RESERVED_BYTES)
+        } else {
             request.limit = request.limit.min(short_limit);
-        }
+            None
+        };
         let read_response = backend
             .read(chunk_sender.client, request.clone())
             .await
