@@ -49,11 +49,13 @@ pub(super) async fn save(
         }
     };
     let version = select! {
-        result = download => result.map_err(|why| CommandError { code: INTERRUPTED, why })?,
+        // The handler must exist before the partial file does.
+        biased;
         interrupt = wait_for_signal() => {
             interrupt?;
             return Err(CommandError::new(SIGNALED, "interrupted; nothing was saved"));
         }
+        result = download => result.map_err(|why| CommandError { code: INTERRUPTED, why })?,
     };
 
     println!("Snapshot saved at {}", file.display());
