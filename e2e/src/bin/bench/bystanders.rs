@@ -1,7 +1,5 @@
 //! Measures whether a call costs more beside 10,000 bystanders than beside 1,000.
 
-use std::{any::Any, fs};
-
 use e2e::{
     Kind, Server,
     client::{channel, endpoint},
@@ -9,13 +7,16 @@ use e2e::{
 };
 use futures::{SinkExt, StreamExt, channel::mpsc};
 use proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, kv_client::KvClient,
-    lease_client::LeaseClient,
+    LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, WatchResponse,
+    kv_client::KvClient, lease_client::LeaseClient,
 };
 use tempfile::TempDir;
-use tonic::{Request, transport::Channel};
+use tonic::{Request, Streaming, transport::Channel};
 
-use crate::report::{Report, median};
+use crate::{
+    report::{Report, median},
+    threads::ThreadCpuSample,
+};
 
 const COUNTS: [usize; 2] = [1000, 10_000];
 const MAX_RATIO: f64 = 1.25;
@@ -48,7 +49,7 @@ struct Scene {
     channel: Channel,
     token: Option<String>,
     /// What keeps the bystanders alive.
-    streams: Vec<Box<dyn Any>>,
+    streams: Vec<Streaming<WatchResponse>>,
     _folder: TempDir,
 }
 
@@ -108,7 +109,7 @@ impl Scene {
     async fn add_stream(&mut self, keys: Vec<String>) {
         let keys = keys.into_iter().map(Into::into).collect();
         let stream = watch(channel(self.server.url()), self.token.as_deref(), keys).await;
-        self.streams.push(Box::new(stream.unwrap()));
+        self.streams.push(stream.unwrap());
     }
 
     async fn grant(&self, id: i64) {
@@ -169,19 +170,12 @@ impl Scene {
 
     /// The CPU of the server for one call. A turn is too short for the ticks of `/proc/PID/stat`.
     async fn measure_micros(&self, call: Call) -> f64 {
-        let nanos = || -> f64 {
-            let threads = fs::read_dir(format!("/proc/{}/task", self.server.pid())).unwrap();
-            let of_thread = |thread: fs::DirEntry| {
-                let statistics = fs::read_to_string(thread.path().join("schedstat")).ok()?;
-                statistics.split(' ').next()?.parse::<f64>().ok()
-            };
-            threads.flatten().filter_map(of_thread).sum()
-        };
-        let before = nanos();
+        let seconds = || ThreadCpuSample::read(self.server.pid()).seconds();
+        let before = seconds();
         for _ in 0..CALLS_PER_TURN {
             self.call(call).await;
         }
-        (nanos() - before) / 1e3 / CALLS_PER_TURN as f64
+        (seconds() - before) * 1e6 / CALLS_PER_TURN as f64
     }
 }
 
