@@ -35,9 +35,10 @@ use crds::status::{Operation, OperationType};
 use crate::{
     facts::{
         Facts,
+        copies::{best_other_copy, seen_copy},
         members::running_pod,
         pods::{is_cordoned, would_fit_in_place},
-        updates::update_hold_reason,
+        updates::{outdated_members, update_hold_reason},
         volumes::sizes_too_small,
     },
     members::{
@@ -93,7 +94,23 @@ fn promoted_successor(facts: &Facts<'_>) -> Option<i64> {
     let successor = operation
         .partner
         .filter(|_| is_replacing_voter && has_one_extra_voter);
-    successor.filter(|successor| facts.is_voter(*successor))
+    successor.filter(|successor| {
+        facts.is_voter(*successor) && !is_successor_worse(facts, operation.member, *successor)
+    })
+}
+
+/// Whether a promoted successor leaves again, as one voter too many: the old member has the only lasting copy, or the
+/// successor refuses writes with settings that the spec no longer has.
+fn is_successor_worse(facts: &Facts<'_>, number: i64, successor: i64) -> bool {
+    seen_copy(facts, number) > best_other_copy(facts, number)
+        || (writes_worse(facts, number, successor) && outdated_members(facts).contains(&successor))
+}
+
+/// Whether the successor has refused the write of this pass, while the old member has accepted it.
+fn writes_worse(facts: &Facts<'_>, number: i64, successor: i64) -> bool {
+    let member = |number| facts.observed.members.get(&number);
+    member(number).is_some_and(|old| matches!(old.write, Some(Ok(()))))
+        && member(successor).is_some_and(|new| new.write_refusal().is_some())
 }
 
 /// The replacement that begins now, or the reason why none does. A member that waits for its grace period or for a user
@@ -216,6 +233,7 @@ pub(crate) fn is_replacement_needed(facts: &Facts<'_>, operation: &Operation) ->
         .partner
         .is_some_and(|partner| facts.is_removed(partner));
     !lacks_successor
+        && !successor.is_some_and(|new| is_successor_worse(facts, operation.member, new))
         && !would_leave_too_few_voters
         && !has_too_many_voters
         && !is_successor_removed
@@ -263,6 +281,18 @@ pub(crate) fn is_preempted(facts: &Facts<'_>, operation: &Operation) -> bool {
 /// The next step of a replacement; `None` when nothing is left of the old member.
 pub(crate) fn continue_replacement(facts: &Facts<'_>, operation: &Operation) -> Option<Verdict> {
     let number = operation.member;
+    let refuses_writes = |new: &i64| {
+        facts.is_voter(number) && facts.is_voter(*new) && writes_worse(facts, number, *new)
+    };
+    if let Some(successor) = operation.partner.filter(refuses_writes) {
+        let names = &facts.observed.names;
+        let message = format!(
+            "{} stays until its successor {} accepts writes",
+            names.member(number),
+            names.member(successor)
+        );
+        return Some(Verdict::wait(Awaited::Members, Reason::Replacing, message));
+    }
     let awaited_successor = operation
         .partner
         .filter(|partner| facts.is_voter(number) && !facts.is_voter(*partner));

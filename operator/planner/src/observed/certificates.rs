@@ -183,13 +183,19 @@ fn parse_authority(version: ObjectVersion, metadata: &ObjectMeta, data: &Data) -
         // The key is lost, so this CA cannot sign. It must stay trusted, because its certificates are still in use.
         old.extend(Certificate::read(&text(data, "tls.crt")));
     }
+    let next = read_issuer("next");
+    // A request whose new CA was damaged is open again, or the rotation would end without a word.
+    let is_next_damaged = next.is_none()
+        && ["next.crt", "next.key"]
+            .iter()
+            .any(|name| !text(data, name).is_empty());
     let mut authority = Authority {
         preconditions: version,
         current,
-        next: read_issuer("next"),
+        next,
         old,
         since: parse_since(metadata),
-        handled_request: annotation(metadata, ROTATE_CA),
+        handled_request: annotation(metadata, ROTATE_CA).filter(|_| !is_next_damaged),
         lacks_signing_bundle: false,
     };
     authority.lacks_signing_bundle = authority

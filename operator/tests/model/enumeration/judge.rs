@@ -99,7 +99,12 @@ pub fn untruths(world: &World) -> Vec<Finding> {
         .map(|(name, _)| (Law::Green, format!("{name}/{}", reason(world, name))))
         .collect();
 
-    if world.truth.as_ref().unwrap().has_committed {
+    // Without the Service, no client reaches a member that commits.
+    let has_service = world
+        .store
+        .get("services", NAMESPACE, "db-client")
+        .is_some();
+    if has_service && world.truth.as_ref().unwrap().has_committed {
         let phase = &cluster["status"]["phase"];
         if condition(world, AVAILABLE)["status"] == "False" {
             untruths.push((

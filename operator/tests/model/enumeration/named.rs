@@ -125,3 +125,19 @@ fn label_that_is_added_to_a_selector_is_removed() {
         0,
     );
 }
+
+#[test]
+fn successor_that_loses_its_pvc_leaves_again() {
+    let has_two_voters = |world: &World| world.health().voters == 2;
+    assert_lawful(
+        "replace-1",
+        has_two_voters,
+        &["delete-persistentvolumeclaims:db-1"],
+        0,
+    );
+}
+
+#[test]
+fn member_stays_while_its_successor_refuses_writes() {
+    assert_lawful("replace-1", AT_START, &["silence-audit"], 0);
+}
