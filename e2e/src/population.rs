@@ -32,6 +32,8 @@ pub enum Role {
     Watch,
     /// It renews its lease.
     Renew,
+    /// It does both of these.
+    Agent,
     /// It takes and releases a lock that others want too.
     Lock,
     /// It reads all data in pages.

@@ -119,16 +119,17 @@ impl Process {
             slow_lists: JoinSet::new(),
         };
         let (role, token) = (process.plan.role, process.plan.token.as_deref());
+        if matches!(role, Role::Watch | Role::Agent) {
+            process.events = Some(watch(channel.clone(), token, vec![ROUND_KEY.into()]).await?);
+        }
         match role {
-            Role::Watch => {
-                process.events = Some(watch(channel, token, vec![ROUND_KEY.into()]).await?)
-            }
+            Role::Watch => {}
             Role::Pause => {
                 let keys = vec![BUSY_KEY.into(); process.plan.paused_watchers];
                 process.events = Some(watch(channel, token, keys).await?);
                 pace.get_or_init(|| PAUSED_BYTE_TIME);
             }
-            Role::Renew | Role::Lock => {
+            Role::Renew | Role::Agent | Role::Lock => {
                 let grant = as_user(
                     token,
                     LeaseGrantRequest {
@@ -167,6 +168,10 @@ impl Process {
             Role::Pause | Role::ReadSlowly => return Ok(()),
             Role::Watch => self.wait_for_round(round).await?,
             Role::Renew => self.renew().await?,
+            Role::Agent => {
+                self.wait_for_round(round).await?;
+                self.renew().await?;
+            }
             Role::Lock => self.lock().await?,
             Role::Page => self.list(PAGE_KEYS).await?,
             Role::List => self.list(0).await?,

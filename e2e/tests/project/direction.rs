@@ -33,7 +33,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
     ("consensus", Core, "proto"),
     ("mvcc", Core, "failpoint proto"),
     ("succession", Core, "proto"),
-    ("planner", Core, "contract crds cutover proto succession x509"),
+    ("planner", Core, "contract crds cutover proto succession units x509"),
     ("wal", Core, "failpoint proto"),
     ("state", Core, "failpoint mvcc proto succession"),
     ("watch", Core, "mvcc proto"),
@@ -84,7 +84,7 @@ const CRATES: &[(&str, Layer, &str)] = &[
         failpoint follower inspect listen logging mcp metrics mvcc oidc process proto proxy snapshot state \
         succession syntax tls units wal"),
     ("node", Io, "api archive audit budget client config consensus contract cutover datadir discovery engine \
-        failpoint follower http2 jwt limiter listen logging metrics mvcc oidc peer process proto reload \
+        failpoint follower jwt limiter listen logging metrics mvcc oidc peer process proto reload \
         snapshot spans standby state succession tls wal watch"),
     ("cairn", Io, "archiver cli config failpoint node process state"),
 ];

@@ -73,7 +73,6 @@ const MIB: usize = 1 << 20;
 const MEMORY_FLAG: &str = "--cairn-client-memory-bytes=536870912";
 const RESPONSE_BUDGET: usize = 364 * MIB;
 const STANDING_BUDGET: usize = 336 * MIB;
-const SMALL_RESPONSE_BUDGET: usize = 128 * MIB;
 const REQUEST_BUDGET: usize = 224 * MIB;
 const EVENT_BUDGET: usize = 64 * MIB;
 /// Additional memory that the process may use: caches, memtables, and freed pages that the allocator retains. This
@@ -660,13 +659,8 @@ async fn memory_is_bounded_under_hostile_clients() {
     measured
         .check("unread pages", list_bound, unread_pages)
         .await;
-    let small_response_bound = SMALL_RESPONSE_BUDGET + OVERHEAD_BYTES;
     measured
-        .check(
-            "unread small responses",
-            small_response_bound,
-            unread_small_responses,
-        )
+        .check("unread small responses", list_bound, unread_small_responses)
         .await;
     let request_bound = REQUEST_BUDGET + OVERHEAD_BYTES;
     measured

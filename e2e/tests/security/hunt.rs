@@ -188,7 +188,7 @@ async fn quiet_tenant_is_served_beside_a_greedy_one() {
         println!("{line}");
         slowdowns.push(beside / alone);
 
-        // Entries are applied in their order, as in etcd. `docs/server/limits.md` names this exception.
+        // Entries are applied in their order, as in etcd. `docs/reference/bounds.md` names this exception.
         let is_excused = plan.is_long_write && lost_request.is_some();
         long_writes += usize::from(is_excused);
         if peak_bytes > MEMORY_CAP || (lost_request.is_some() && !is_excused) {

@@ -112,7 +112,7 @@ impl NodeBackend {
         } else {
             self.check_space(client, &request).await?
         };
-        let response_bytes = self.estimate_response_bytes(&request);
+        let (response_bytes, response_memory) = self.estimate_response(&request);
         let write_bytes = request_bytes.saturating_add(self.estimate_work_bytes(&request));
         let _budget_hold = shared.budget.hold_request(client, request_bytes);
         let began = shared.now();
@@ -125,9 +125,7 @@ impl NodeBackend {
             if !is_own {
                 shared.space.take_credit(request_bytes).await;
             }
-            let expected = shared
-                .budget
-                .expect_response(client, self.response_memory(response_bytes));
+            let expected = shared.budget.expect_response(client, response_memory);
             let _response = expected.await.map_err(too_many_requests)?;
             // The expected size of the response counts too, so requests with large responses wait for each other.
             let reservation = shared

@@ -311,26 +311,25 @@ impl NodeBackend {
         )))
     }
 
-    /// Estimates the size of the response to a write from its number of keys.
-    pub(super) fn estimate_response_bytes(&self, request: &InternalRaftRequest) -> usize {
+    /// Estimates the response to a write from its number of keys. Returns its size, and the memory that it takes if its
+    /// keys are like the store's other keys. It exists twice while it is encoded.
+    pub(super) fn estimate_response(&self, request: &InternalRaftRequest) -> (usize, usize) {
         let key_count = match (&request.txn, &request.delete_range) {
             (Some(txn), _) => self.txn_response_keys(txn),
             (_, Some(delete)) => self.delete_response_keys(delete),
             _ => 0,
         };
-        usize::try_from(key_count * RESPONSE_BYTES_PER_KEY).unwrap_or(usize::MAX)
-    }
-
-    /// The memory for a response of [`Self::estimate_response_bytes`], if its keys are like the store's other keys. It
-    /// exists twice while it is encoded.
-    pub(super) fn response_memory(&self, estimated_bytes: usize) -> usize {
-        if estimated_bytes == 0 {
-            return 0;
+        if key_count == 0 {
+            return (0, 0);
         }
         let view = &self.shared().published.load().view;
         let mean = view.size_in_use().unsigned_abs() / view.key_count().max(1);
-        let keys = estimated_bytes / RESPONSE_BYTES_PER_KEY as usize;
-        keys.saturating_mul(2 * mean.min(MAX_MEAN_BYTES_PER_KEY) as usize)
+        let total =
+            |each: u64| usize::try_from(key_count.saturating_mul(each)).unwrap_or(usize::MAX);
+        (
+            total(RESPONSE_BYTES_PER_KEY),
+            total(2 * mean.min(MAX_MEAN_BYTES_PER_KEY)),
+        )
     }
 
     /// An upper bound of the keys that a transaction returns from its large ranges and deletes, in both branches.

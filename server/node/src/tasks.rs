@@ -362,16 +362,12 @@ async fn catch_up_watchers(shared: Arc<Shared>) {
     }
 }
 
-/// Disconnects slow clients while responses wait for memory, or watch events or small responses exceed their budgets.
+/// Disconnects slow clients while responses wait for memory, or watch events exceed their share.
 async fn disconnect_slow_clients(shared: Arc<Shared>) {
     loop {
         tokio::time::sleep(WATCH_CHECK_INTERVAL).await;
         let budget = &shared.budget;
-        let is_short = || {
-            budget.has_waiting_responses()
-                || shared.watches.is_full()
-                || budget.small_response_bytes() > http2::MAX_QUEUED_SMALL_BYTES
-        };
+        let is_short = || budget.has_waiting_responses() || shared.watches.is_full();
         budget.disconnect_slow_clients(is_short).await;
     }
 }

@@ -16,7 +16,10 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::{ArrivingRequest, Budget, CALL_BYTES, Exhausted, Held, STREAM_BYTES, pool::Use};
+use crate::{
+    ArrivingRequest, Budget, CALL_BYTES, Exhausted, Held, MIN_COUNTED_BYTES, STREAM_BYTES,
+    pool::Use,
+};
 
 /// The memory of a connection without calls, and what TLS adds.
 const CONNECTION_BYTES: usize = 7 << 10;
@@ -87,8 +90,6 @@ pub(crate) struct Connections {
     /// The oldest is first.
     all: Mutex<Vec<Weak<Connection>>>,
     last_id: AtomicU64,
-    /// Bytes of unread small responses, summed over all connections.
-    small_response_bytes: AtomicUsize,
 }
 
 /// One connection.
@@ -178,11 +179,6 @@ impl Budget {
         let open = all.iter().filter_map(Weak::upgrade);
         open.filter(|connection| !connection.must_close.is_cancelled())
             .collect()
-    }
-
-    /// Bytes of the small responses that wait in all connections.
-    pub fn small_response_bytes(&self) -> usize {
-        self.pools.connections.small_response_bytes.load(Relaxed)
     }
 
     /// Whether connections, streams and watchers leave memory for a further connection.
@@ -378,8 +374,8 @@ impl Connection {
         })
     }
 
-    /// Sets the bytes of unread small responses in this connection. Returns the total of all connections.
-    pub fn set_small_response_bytes(&self, bytes: usize) -> usize {
+    /// Sets the bytes of unread small responses in this connection. Returns whether there is room for more.
+    pub fn set_small_response_bytes(&self, bytes: usize) -> bool {
         let mut held = self.small_responses.lock();
         let previous_bytes = held.amount();
         if previous_bytes == 0 {
@@ -387,17 +383,19 @@ impl Connection {
             held.client = self.client();
         }
         held.resize(bytes);
-        let total = &self.budget.pools.connections.small_response_bytes;
         if bytes > previous_bytes {
             self.unread_bytes.fetch_add(bytes - previous_bytes, Relaxed);
-            total.fetch_add(bytes - previous_bytes, Relaxed);
         } else if bytes < previous_bytes {
             // A decrease means that the client has read the difference.
             self.read_bytes.fetch_add(previous_bytes - bytes, Relaxed);
             self.release(previous_bytes - bytes);
-            total.fetch_sub(previous_bytes - bytes, Relaxed);
         }
-        total.load(Relaxed)
+        self.budget.admits_response(held.client, MIN_COUNTED_BYTES)
+    }
+
+    /// Whether all clients together hold more than the budget.
+    pub fn is_budget_overdrawn(&self) -> bool {
+        self.budget.pools.memory.unused() == 0
     }
 
     /// Stops counting `bytes` as unread. If none remain, the client has caught up.
@@ -405,12 +403,6 @@ impl Connection {
         if self.unread_bytes.fetch_sub(bytes, Relaxed) == bytes {
             self.times_caught_up.fetch_add(1, Relaxed);
         }
-    }
-}
-
-impl Drop for Connection {
-    fn drop(&mut self) {
-        self.set_small_response_bytes(0);
     }
 }
 
@@ -467,7 +459,7 @@ mod tests {
             ["reads", "stalls", "stalls on little"].map(|user| connect(&budget, user));
         let response = connections[0].count_response(RESPONSE_BYTES).unwrap();
         let _unread = connections[1].count_response(RESPONSE_BYTES);
-        assert_eq!(connections[2].set_small_response_bytes(10), 10);
+        assert!(connections[2].set_small_response_bytes(10));
 
         for (stays_short, expected) in [(false, [false; 3]), (true, [false, true, true])] {
             let is_short = AtomicBool::new(true);
@@ -481,8 +473,18 @@ mod tests {
             );
             assert_eq!(connections.each_ref().map(is_closed), expected);
         }
-        drop(connections);
-        assert_eq!(budget.small_response_bytes(), 0);
+    }
+
+    #[test]
+    fn small_responses_are_limited_by_the_budget_alone() {
+        let budget = Budget::new(1 << 30);
+        let (slow, other) = (connect(&budget, "ann"), connect(&budget, "bob"));
+        assert!(slow.set_small_response_bytes(600 << 20));
+        assert!(!slow.set_small_response_bytes(750 << 20) && !slow.is_budget_overdrawn());
+        assert!(other.set_small_response_bytes(1 << 20));
+        assert!(!slow.set_small_response_bytes(900 << 20) && slow.is_budget_overdrawn());
+        drop(slow);
+        assert!(!other.is_budget_overdrawn());
     }
 
     #[test]

@@ -19,7 +19,7 @@
 //! All stages count bytes in one pool. Requests are refused when it is full. Making them wait would block their
 //! connection, including the calls that must finish to free memory. Responses wait before they are built. Memory that is
 //! already allocated is always counted, even beyond the limit. Responses below [`MIN_COUNTED_BYTES`] never wait here:
-//! connections only report their total, and apply backpressure themselves.
+//! connections only report their total, and accept no further call while it has no room.
 //!
 //! Must never know: sockets, gRPC, the store.
 //!

@@ -112,6 +112,10 @@ impl Budget {
     pub fn finish_read(&self, memory: &ReadMemory, bytes: usize) -> BuiltResponse {
         let mut held = memory.held.lock().split_off();
         held.resize(if bytes < MIN_COUNTED_BYTES { 0 } else { bytes });
+        self.built(held)
+    }
+
+    fn built(&self, held: Held) -> BuiltResponse {
         let budget = self.clone();
         BuiltResponse { budget, held }
     }
@@ -127,9 +131,7 @@ impl Budget {
         if bytes < MIN_COUNTED_BYTES {
             return None;
         }
-        let held = self.pools.memory.take(client, bytes).await;
-        let budget = self.clone();
-        Some(BuiltResponse { budget, held })
+        Some(self.built(self.pools.memory.take(client, bytes).await))
     }
 
     /// Waits until there is memory for the response to a write. Call it before [`Budget::reserve_write`], so that no other
@@ -162,9 +164,7 @@ impl Budget {
 
     /// Counts a response, events or a part of a stream that is made already, unless it is small.
     pub fn hold_response(&self, client: Client, bytes: usize) -> Option<BuiltResponse> {
-        let held = self.count_built(client, bytes)?;
-        let budget = self.clone();
-        Some(BuiltResponse { budget, held })
+        Some(self.built(self.count_built(client, bytes)?))
     }
 
     /// Counts bytes that exist already. They take over the memory of the response that they were made from.

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-pub use self::send::{Chunk, End, MAX_QUEUED_SMALL_BYTES};
+pub use self::send::{Chunk, End};
 use self::{pings::Pings, receive::PartialBlock, send::Queue, window::ReceiveWindow};
 use crate::{
     ErrorCode, Head, Output, ProtocolError,
@@ -91,10 +91,10 @@ pub struct Connection {
     window_adjustments: usize,
     /// The round-robin queue of streams that have data to send and an open stream window.
     sendable_streams: VecDeque<u32>,
-    /// Bytes of response chunks below 16 KiB that are queued in this connection. The memory budget omits such chunks.
+    /// Bytes of response chunks below 16 KiB that are queued in this connection. The memory budget counts only their sum.
     small_response_bytes: usize,
-    /// Bytes of small response chunks that are queued in the server's other connections, as last reported.
-    other_connections_response_bytes: usize,
+    /// The answer to the last report of those bytes.
+    pressure: crate::Pressure,
     pings: Pings,
     output: Output,
 }
@@ -175,7 +175,7 @@ impl Connection {
             window_adjustments: 0,
             sendable_streams: VecDeque::new(),
             small_response_bytes: 0,
-            other_connections_response_bytes: 0,
+            pressure: crate::Pressure::None,
             pings: Pings::new(now),
             output,
         }

@@ -203,9 +203,8 @@ impl<T: AsyncRead + AsyncWrite + Unpin, S: Service> Driver<T, S> {
         if bytes == 0 && previous_bytes == 0 {
             return Ok(());
         }
-        let total = self.calls.service().report_small_response_bytes(bytes);
-        self.connection
-            .set_other_connections_response_bytes(total.saturating_sub(bytes));
+        let pressure = self.calls.service().report_small_response_bytes(bytes);
+        self.connection.set_pressure(pressure);
         if bytes > previous_bytes {
             self.connection.check_small_responses()?;
         }

@@ -30,9 +30,11 @@ mod hpack;
 mod output;
 mod service;
 
-pub use connection::{Chunk, Connection, End, Event, MAX_QUEUED_SMALL_BYTES, Settings};
+pub use connection::{Chunk, Connection, End, Event, Settings};
 pub use driver::{Aborted, RequestBody, serve};
 pub use frame::{ErrorCode, PREFACE, ProtocolError};
 pub use head::Head;
 pub use output::Output;
-pub use service::{CountedRequest, HotCall, HotReply, MAX_HOT_BYTES, Reservation, Service};
+pub use service::{
+    CountedRequest, HotCall, HotReply, MAX_HOT_BYTES, Pressure, Reservation, Service,
+};

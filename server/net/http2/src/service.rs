@@ -62,10 +62,32 @@ pub trait Service {
     /// Counts a chunk of a response against the application's memory budget. Returns `None` if it is not counted.
     fn count_response(&self, bytes: usize) -> Option<Arc<dyn Reservation>>;
 
-    /// Reports how many bytes of chunks below 16 KiB this connection has queued in total. Returns the sum over all
-    /// connections that share a memory limit with it.
-    fn report_small_response_bytes(&self, bytes: usize) -> usize {
-        bytes
+    /// Reports how many bytes of chunks below 16 KiB this connection has queued in total.
+    fn report_small_response_bytes(&self, bytes: usize) -> Pressure {
+        Pressure::without_budget(bytes)
+    }
+}
+
+/// How short of memory a server is, for a connection whose client leaves small responses unread.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Pressure {
+    /// There is room.
+    None,
+    /// The connection refuses new streams.
+    Full,
+    /// Streams that were already open have queued even more. The connection is closed.
+    Overdrawn,
+}
+
+impl Pressure {
+    /// The pressure on a connection that no memory budget covers, such as one for metrics.
+    pub fn without_budget(queued_bytes: usize) -> Self {
+        const MAX_QUEUED_BYTES: usize = 64 << 20;
+        match queued_bytes / MAX_QUEUED_BYTES {
+            0 => Self::None,
+            1 => Self::Full,
+            _ => Self::Overdrawn,
+        }
     }
 }
 

@@ -11,7 +11,7 @@ use budget::{Budget, Connection, Exhausted, UnreadResponse};
 use bytes::Bytes;
 use http::{Extensions, HeaderMap, Request, Response};
 use http_body_util::BodyExt;
-use http2::{Aborted, CountedRequest, Head, HotCall, RequestBody, Reservation};
+use http2::{Aborted, CountedRequest, Head, HotCall, Pressure, RequestBody, Reservation};
 use spans::LocalAddress;
 use tokio::task::JoinHandle;
 use tower::ServiceExt;
@@ -143,11 +143,15 @@ impl http2::Service for Service {
         Some(Arc::new(CountedResponse(unread)))
     }
 
-    fn report_small_response_bytes(&self, bytes: usize) -> usize {
-        let budget_account = self.budget_account.as_ref();
-        budget_account.map_or(bytes, |budget_account| {
-            budget_account.set_small_response_bytes(bytes)
-        })
+    fn report_small_response_bytes(&self, bytes: usize) -> Pressure {
+        let Some(connection) = &self.budget_account else {
+            return Pressure::without_budget(bytes);
+        };
+        match connection.set_small_response_bytes(bytes) {
+            true => Pressure::None,
+            false if connection.is_budget_overdrawn() => Pressure::Overdrawn,
+            false => Pressure::Full,
+        }
     }
 }
 

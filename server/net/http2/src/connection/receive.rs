@@ -5,11 +5,11 @@ use std::time::Instant;
 use http::{HeaderMap, StatusCode};
 
 use super::{
-    Connection, Event, MAX_QUEUED_SMALL_BYTES, Phase, RequestState, SHUTDOWN_PING, STREAM_WINDOW,
-    Stream, send::Queue, window::ReceiveWindow,
+    Connection, Event, Phase, RequestState, SHUTDOWN_PING, STREAM_WINDOW, Stream, send::Queue,
+    window::ReceiveWindow,
 };
 use crate::{
-    ErrorCode, Head, ProtocolError,
+    ErrorCode, Head, Pressure, ProtocolError,
     frame::{
         CONNECTION_STREAM_ID, DEFAULT_MAX_PAYLOAD, FRAME_HEADER_BYTES, FrameHeader, MAX_PAYLOAD,
         MAX_U31, flag, kind, read_u31, setting,
@@ -347,7 +347,7 @@ impl Connection {
         // Refuse it during shutdown, beyond the stream limit, or while unread responses use too much memory.
         if self.phase == Phase::Draining
             || self.streams.len() >= self.settings.max_concurrent_streams as usize
-            || self.exceeds_shared_queue_limit(MAX_QUEUED_SMALL_BYTES)
+            || self.is_under(Pressure::Full)
         {
             return self.push_reset(id, ErrorCode::RefusedStream);
         }

@@ -8,7 +8,7 @@ use http::{HeaderMap, StatusCode};
 
 use super::{Connection, Stream};
 use crate::{
-    Output, Reservation,
+    Output, Pressure, Reservation,
     frame::{DEFAULT_MAX_PAYLOAD, ErrorCode, FrameHeader, ProtocolError, flag, kind},
     hpack::Encoder,
 };
@@ -17,11 +17,7 @@ use crate::{
 const ROUND_ROBIN_BYTES: usize = 64 << 10;
 /// A chunk below this size is "small". The application's memory budget does not count it, so the connection does.
 const SMALL_CHUNK_THRESHOLD: usize = DEFAULT_MAX_PAYLOAD;
-/// The limit for small chunks that are queued in all connections together. Beyond it, connections refuse new streams.
-pub const MAX_QUEUED_SMALL_BYTES: usize = 64 << 20;
-/// Streams that are already open can still queue responses. Beyond this second limit, their connection is closed.
-const DISCONNECT_QUEUED_BYTES: usize = 2 * MAX_QUEUED_SMALL_BYTES;
-/// A connection that queues at most this many bytes of small chunks is exempt from both limits.
+/// A connection that queues at most this many bytes of small chunks is exempt from all [`Pressure`].
 const EXEMPT_QUEUED_BYTES: usize = 64 << 10;
 const RETAINED_BLOCK_CAPACITY: usize = 256;
 
@@ -144,9 +140,9 @@ impl Connection {
         self.small_response_bytes
     }
 
-    /// Reports the bytes of small responses that wait in the server's other connections.
-    pub fn set_other_connections_response_bytes(&mut self, bytes: usize) {
-        self.other_connections_response_bytes = bytes;
+    /// Sets how short of memory the server is.
+    pub fn set_pressure(&mut self, pressure: Pressure) {
+        self.pressure = pressure;
     }
 
     /// Checks the memory of small responses, after those of this connection have grown.
@@ -154,18 +150,17 @@ impl Connection {
     /// # Errors
     /// The connection must be closed.
     pub fn check_small_responses(&mut self) -> Result<(), ProtocolError> {
-        if !self.exceeds_shared_queue_limit(DISCONNECT_QUEUED_BYTES) {
+        if !self.is_under(Pressure::Overdrawn) {
             return Ok(());
         }
         let error = ErrorCode::EnhanceYourCalm.because("too many responses are not read");
         Err(self.fail(error))
     }
 
-    /// Whether all connections together queue more than `limit` bytes of small responses. Always false for a connection
-    /// that queues little itself, so that a client that reads promptly does not suffer for the others.
-    pub(super) fn exceeds_shared_queue_limit(&self, limit: usize) -> bool {
-        self.small_response_bytes > EXEMPT_QUEUED_BYTES
-            && self.small_response_bytes + self.other_connections_response_bytes > limit
+    /// Always false for a connection that queues little itself, so that a client that reads promptly does not suffer for
+    /// the others.
+    pub(super) fn is_under(&self, pressure: Pressure) -> bool {
+        self.small_response_bytes > EXEMPT_QUEUED_BYTES && self.pressure >= pressure
     }
 
     /// Whether a stream has data that is not in the output yet.

@@ -11,7 +11,7 @@ use super::{
     pings::{ACK_DELAY, BYTES_PER_ACK},
     *,
 };
-use crate::{Reservation, frame::FrameHeader};
+use crate::{Pressure, Reservation, frame::FrameHeader};
 
 const SETTINGS: Settings = Settings {
     max_concurrent_streams: u32::MAX,
@@ -407,6 +407,9 @@ fn long_response_headers_are_continued() {
 
 #[test]
 fn streams_are_refused_while_many_small_responses_wait() {
+    let report = |server: &mut Connection| {
+        server.set_pressure(Pressure::without_budget(server.small_response_bytes()));
+    };
     let mut fixture = Fixture::new();
     // With a closed window every response stays queued. Open streams until one is refused and causes no event.
     fixture.client_sends(&initial_window(0)).unwrap();
@@ -421,15 +424,14 @@ fn streams_are_refused_while_many_small_responses_wait() {
         let bytes = response.clone();
         let reservation = None;
         fixture.server.send_data(id, Chunk { bytes, reservation });
+        report(&mut fixture.server);
         id += 2;
     }
-    assert_eq!(
-        fixture.server.streams.len(),
-        MAX_QUEUED_SMALL_BYTES / 16_000 + 1
-    );
+    assert_eq!(fixture.server.streams.len(), (64 << 20) / 16_000 + 1);
 
     // Resetting one stream frees its response, so the next stream is accepted again.
     fixture.client_sends(&reset(STREAM_ID)).unwrap();
+    report(&mut fixture.server);
     assert!(
         !fixture
             .client_sends(&request(id + 2, flag::NONE))
@@ -448,9 +450,7 @@ fn shared_small_response_limit_spares_light_connections() {
     let mut fixture = Fixture::new();
     fixture.client_sends(&initial_window(0)).unwrap();
     // Other connections have used up the shared limit. Open streams until one is refused and causes no event.
-    fixture
-        .server
-        .set_other_connections_response_bytes(MAX_QUEUED_SMALL_BYTES);
+    fixture.server.set_pressure(Pressure::Full);
     let mut id = 1;
     while !fixture
         .client_sends(&request(id, flag::END_STREAM))
@@ -466,10 +466,7 @@ fn shared_small_response_limit_spares_light_connections() {
     assert_eq!(fixture.server.streams.len(), 5);
     fixture.server.check_small_responses().unwrap();
 
-    // Beyond twice the shared limit, the connection is closed.
-    fixture
-        .server
-        .set_other_connections_response_bytes(2 * MAX_QUEUED_SMALL_BYTES);
+    fixture.server.set_pressure(Pressure::Overdrawn);
     let error = fixture.server.check_small_responses().unwrap_err();
     assert_eq!(error.code, ErrorCode::EnhanceYourCalm);
 }
