@@ -284,7 +284,7 @@ BENCH = --keep e2e/bench/results/$(shell uname -m)-$(shell nproc)-cores.txt
 .PHONY: bench-client
 bench-client: rocksdb
 	@mkdir -p e2e/bench/results
-	.ci/tools etcd newest etcdctl etcdutl benchmark clients/go-steady $(if $(filter --kubernetes,$(BENCH)),kubeload) \
+	.ci/tools etcd newest etcdctl etcdutl benchmark clients/go-steady $(if $(filter --kubernetes,$(BENCH)),kubeload versitygw) \
 		$(if $(filter --before,$(BENCH)),cairn-optimized-$(shell .ci/previous name))
 	cargo build $(CARGO_FLAGS) $(AS_IN_TESTS) --bin bench --config profile.dev.package.e2e.opt-level=3 \
 		--config profile.dev.package.e2e.codegen-units=1

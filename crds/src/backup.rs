@@ -12,7 +12,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    cluster::{cpu_rule, memory_rule, size_rule},
+    cluster::{cpu_rule, memory_rule, schedule_rule, size_rule},
     migration::Migrate,
 };
 
@@ -27,6 +27,8 @@ const DAYS_OR_DURATION_PATTERN: &str =
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = one_store_rule())]
+#[x_kube(validation = Rule::new("!has(self.schedule) || !has(self.baseInterval)").message("set either schedule or baseInterval"))]
+#[x_kube(validation = Rule::new("!has(self.timeZone) || has(self.schedule)").message("timeZone needs a schedule"))]
 pub struct Backup {
     /// An S3 bucket for the archive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -47,14 +49,24 @@ pub struct Backup {
     #[schemars(length(max = 16))]
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former_encryption_key_secret_refs: Vec<SecretRef>,
-    /// Lets new backups be written without encryption to an archive that is encrypted. Otherwise the archiver refuses that, since the key was probably forgotten.
+    /// Lets backups be written without encryption to a new archive in a bucket, or to an archive that is encrypted. Otherwise the archiver refuses that, since the key was probably forgotten.
     #[serde(default)]
     pub allow_unencrypted: bool,
-    /// Time between two bases, which are copies of the whole database. Each one is verified by a test restore. 24h if unset.
+    /// Longest time between two bases, which are copies of the whole database. A base is taken earlier if the log would make a restore slow. Each one is verified by a test restore. 24h if unset.
     #[schemars(regex(pattern = DAYS_OR_DURATION_PATTERN), length(min = 2, max = 21))]
     #[x_kube(validation = Rule::new("self.endsWith('d') || duration(self) >= duration('1m')").message("baseInterval is at least 1m"))]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub base_interval: Option<String>,
+    /// When bases are taken, in place of baseInterval, as a cron expression: minute, hour, day of month, month, day of week. For example 0 3 * * *, or @daily. Needs version 0.3.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 100))]
+    #[x_kube(validation = schedule_rule())]
+    #[x_kube(validation = Rule::new("!self.startsWith('* ')").message("the first field of schedule is the minute, and * is every minute. Write 0 3 * * * for once a day, at 3:00"))]
+    pub schedule: Option<String>,
+    /// Time zone of the schedule, for example Europe/Berlin. The default is UTC.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = 64))]
+    pub time_zone: Option<String>,
     /// Which backups are kept.
     #[serde(default)]
     pub keep: Keep,
@@ -354,6 +366,7 @@ pub struct BootstrapSnapshot {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = one_store_rule())]
+#[x_kube(validation = Rule::new("!(has(self.keepUsers) && self.keepUsers && has(self.restoreUsers) && self.restoreUsers)").message("set either keepUsers or restoreUsers"))]
 pub struct BootstrapRestore {
     /// Name of the cluster that was backed up. It is the folder on a volume, and part of the default prefix in a bucket. The name of this cluster if unset.
     #[schemars(length(max = 253), regex(pattern = OBJECT_NAME_PATTERN))]
@@ -381,6 +394,12 @@ pub struct BootstrapRestore {
     /// The moment to restore. The newest if unset.
     #[serde(default)]
     pub to: Moment,
+    /// Takes the users, roles and passwords of the newest moment in the archive.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keep_users: bool,
+    /// Takes the users, roles and passwords of the moment, although access was withdrawn since. Without this field or keepUsers, such a restore fails.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restore_users: bool,
 }
 
 /// A PVC in the namespace of the cluster.
@@ -447,6 +466,15 @@ pub struct BackupStatus {
     /// When a test restore passed last.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_verified: Option<Time>,
+    /// How many seconds a restore of the newest moment would take to read the archive, at the speed of the last test restores.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore_seconds: Option<i64>,
+    /// The size of the archive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size: Option<String>,
+    /// What a day adds to the archive, before old backups are deleted. Absent in the first hour of a history.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub daily_growth: Option<String>,
     /// When one of these values last changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub updated_at: Option<Time>,

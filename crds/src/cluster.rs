@@ -737,7 +737,7 @@ pub enum AntiAffinity {
     None,
 }
 
-fn schedule_rule() -> Rule {
+pub(crate) fn schedule_rule() -> Rule {
     Rule::new("self.matches('^([^ ]+( +[^ ]+){4}|@(hourly|daily|midnight|weekly|monthly|yearly|annually))$')")
         .message("schedule has five fields, such as 0 3 * * 0 for Sundays at 3:00, or is one of @hourly, @daily, @weekly, @monthly and @yearly")
 }

@@ -9,7 +9,7 @@ use crate::{EtcdBackup, EtcdCluster, EtcdRestore, EtcdRole, EtcdUser, requests};
 /// the installed CRD has a lower one, because the API server would drop fields that the operator relies on.
 pub const SCHEMA_ANNOTATION: &str = "cairn.dev/schema";
 /// The generation of the schema in this crate. `tests/schema.rs` has the digest of each generation.
-pub const SCHEMA: u32 = 20;
+pub const SCHEMA: u32 = 21;
 /// Annotations that keep Argo CD and Flux from deleting a CRD, which would delete even protected clusters.
 const NO_PRUNING: [(&str, &str); 2] = [
     (

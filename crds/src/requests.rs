@@ -156,6 +156,7 @@ impl EtcdBackup {
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = Rule::new("has(self.undo) || has(self.to) != has(self.backup)").message("set either to or backup. For the newest moment write to: {}"))]
 #[x_kube(validation = Rule::new("!has(self.undo) || !(has(self.to) || has(self.backup))").message("with undo, write the moment in undo.to"))]
+#[x_kube(validation = Rule::new("!(has(self.keepUsers) && self.keepUsers && has(self.restoreUsers) && self.restoreUsers)").message("set either keepUsers or restoreUsers"))]
 pub struct EtcdRestoreSpec {
     /// Name of an EtcdCluster in this namespace. It is restored from the archive in its spec.backup.
     #[schemars(length(max = 253), regex(pattern = OBJECT_NAME_PATTERN))]
@@ -173,6 +174,9 @@ pub struct EtcdRestoreSpec {
     /// Keeps the current users, roles and passwords. Otherwise they are those of the moment, except for those that EtcdUsers and EtcdRoles manage or have deleted.
     #[serde(default)]
     pub keep_users: bool,
+    /// Returns to the users, roles and passwords of the moment, although access was withdrawn since. Without this field or keepUsers, such a restore fails and changes nothing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restore_users: bool,
     /// Takes no base of the current data first. Use it when that fails, for example because the archive is full.
     #[serde(default)]
     pub skip_safety_backup: bool,

@@ -18,7 +18,7 @@ use sha2::{Digest, Sha256};
 const ACCEPTED: &str = "";
 
 /// Each value of `SCHEMA`, with the digest of its CRDs. No program writes this list: only append to it.
-const GENERATIONS: &[(u32, &str)] = &[(20, "5b7ac41047e593d4")];
+const GENERATIONS: &[(u32, &str)] = &[(20, "5b7ac41047e593d4"), (21, "fc7da5511336bcf9")];
 
 /// The digest of all that the CRDs make the API server store, default and refuse.
 fn schema_digest() -> String {

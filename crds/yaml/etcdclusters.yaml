@@ -4,7 +4,7 @@ kind: CustomResourceDefinition
 metadata:
   annotations:
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
-    cairn.dev/schema: "20"
+    cairn.dev/schema: "21"
     kustomize.toolkit.fluxcd.io/prune: disabled
   name: etcdclusters.cairn.dev
 spec:
@@ -283,8 +283,9 @@ spec:
                   allowUnencrypted:
                     default: false
                     description: >-
-                      Lets new backups be written without encryption to an archive that is encrypted.
-                      Otherwise the archiver refuses that, since the key was probably forgotten.
+                      Lets backups be written without encryption to a new archive in a bucket, or to
+                      an archive that is encrypted. Otherwise the archiver refuses that, since the key
+                      was probably forgotten.
                     type: boolean
                   azure:
                     description: A container of Azure Blob Storage for the archive.
@@ -402,8 +403,9 @@ spec:
                         (has(self.ambientCredentials) && self.ambientCredentials)
                   baseInterval:
                     description: >-
-                      Time between two bases, which are copies of the whole database. Each one is
-                      verified by a test restore. 24h if unset.
+                      Longest time between two bases, which are copies of the whole database. A base
+                      is taken earlier if the log would make a restore slow. Each one is verified by a
+                      test restore. 24h if unset.
                     maxLength: 21
                     minLength: 2
                     nullable: true
@@ -851,6 +853,22 @@ spec:
                       rule: >-
                         has(self.credentialsSecretRef) || has(self.serviceAccountName) ||
                         (has(self.ambientCredentials) && self.ambientCredentials)
+                  schedule:
+                    description: "When bases are taken, in place of baseInterval, as a cron expression: minute, hour, day of month, month, day of week. For example 0 3 * * *, or @daily. Needs version 0.3.0."
+                    maxLength: 100
+                    nullable: true
+                    type: string
+                    x-kubernetes-validations:
+                    - message: >-
+                        schedule has five fields, such as 0 3 * * 0 for Sundays at 3:00, or is one of
+                        @hourly, @daily, @weekly, @monthly and @yearly
+                      rule: >-
+                        self.matches('^([^ ]+( +[^
+                        ]+){4}|@(hourly|daily|midnight|weekly|monthly|yearly|annually))$')
+                    - message: >-
+                        the first field of schedule is the minute, and * is every minute. Write 0 3 * *
+                        * for once a day, at 3:00
+                      rule: "!self.startsWith('* ')"
                   scratch:
                     description: >-
                       A volume for temporary files, with three times the size of the database. If
@@ -874,6 +892,12 @@ spec:
                     required:
                     - size
                     type: object
+                  timeZone:
+                    description: Time zone of the schedule, for example Europe/Berlin. The default is UTC.
+                    maxLength: 64
+                    minLength: 1
+                    nullable: true
+                    type: string
                   volume:
                     description: A volume for the archive. The operator never deletes it.
                     nullable: true
@@ -911,6 +935,10 @@ spec:
                 x-kubernetes-validations:
                 - message: set exactly one of s3, gcs, azure and volume
                   rule: "[has(self.s3), has(self.gcs), has(self.azure), has(self.volume)].exists_one(isSet, isSet)"
+                - message: set either schedule or baseInterval
+                  rule: "!has(self.schedule) || !has(self.baseInterval)"
+                - message: timeZone needs a schedule
+                  rule: "!has(self.timeZone) || has(self.schedule)"
               bootstrap:
                 description: >-
                   The data that a new cluster starts with. It has no effect on a cluster that has
@@ -1251,6 +1279,14 @@ spec:
                           rule: >-
                             has(self.credentialsSecretRef) || has(self.serviceAccountName) ||
                             (has(self.ambientCredentials) && self.ambientCredentials)
+                      keepUsers:
+                        description: Takes the users, roles and passwords of the newest moment in the archive.
+                        type: boolean
+                      restoreUsers:
+                        description: >-
+                          Takes the users, roles and passwords of the moment, although access was
+                          withdrawn since. Without this field or keepUsers, such a restore fails.
+                        type: boolean
                       s3:
                         description: The S3 bucket with the archive.
                         nullable: true
@@ -1423,6 +1459,8 @@ spec:
                     x-kubernetes-validations:
                     - message: set exactly one of s3, gcs, azure and volume
                       rule: "[has(self.s3), has(self.gcs), has(self.azure), has(self.volume)].exists_one(isSet, isSet)"
+                    - message: set either keepUsers or restoreUsers
+                      rule: "!(has(self.keepUsers) && self.keepUsers && has(self.restoreUsers) && self.restoreUsers)"
                   snapshot:
                     description: >-
                       Restores the data from a snapshot file of etcd or Cairn. The cluster waits
@@ -4268,6 +4306,12 @@ spec:
                     default: ""
                     description: Where the archive is.
                     type: string
+                  dailyGrowth:
+                    description: >-
+                      What a day adds to the archive, before old backups are deleted. Absent in the
+                      first hour of a history.
+                    nullable: true
+                    type: string
                   gaps:
                     description: The periods of the history that cannot be restored, the newest first.
                     items:
@@ -4326,6 +4370,17 @@ spec:
                       The last moment that can be restored. It does not advance while nothing is
                       written.
                     format: date-time
+                    nullable: true
+                    type: string
+                  restoreSeconds:
+                    description: >-
+                      How many seconds a restore of the newest moment would take to read the archive,
+                      at the speed of the last test restores.
+                    format: int64
+                    nullable: true
+                    type: integer
+                  size:
+                    description: The size of the archive.
                     nullable: true
                     type: string
                   updatedAt:

@@ -4,7 +4,7 @@ kind: CustomResourceDefinition
 metadata:
   annotations:
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
-    cairn.dev/schema: "20"
+    cairn.dev/schema: "21"
     kustomize.toolkit.fluxcd.io/prune: disabled
   name: etcdrestores.cairn.dev
 spec:
@@ -74,6 +74,12 @@ spec:
                 x-kubernetes-validations:
                 - message: maxDowntime is at least 1m
                   rule: duration(self) >= duration('1m')
+              restoreUsers:
+                description: >-
+                  Returns to the users, roles and passwords of the moment, although access was
+                  withdrawn since. Without this field or keepUsers, such a restore fails and changes
+                  nothing.
+                type: boolean
               skipSafetyBackup:
                 default: false
                 description: >-
@@ -217,6 +223,8 @@ spec:
               rule: has(self.undo) || has(self.to) != has(self.backup)
             - message: with undo, write the moment in undo.to
               rule: "!has(self.undo) || !(has(self.to) || has(self.backup))"
+            - message: set either keepUsers or restoreUsers
+              rule: "!(has(self.keepUsers) && self.keepUsers && has(self.restoreUsers) && self.restoreUsers)"
           status:
             default:
               conditions:

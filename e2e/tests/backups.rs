@@ -12,6 +12,7 @@ mod identity;
 mod import;
 mod inspect;
 mod keys;
+mod lives;
 mod newest;
 mod owner;
 mod proof;
@@ -49,6 +50,7 @@ use tonic::{Code, Request, Status};
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// The flag with which etcdctl and `cairn backup` authenticate as root.
 const AS_ROOT: &str = "--user=root:secret";
+const SECRET_KEY: &str = "/registry/secrets/shop/db";
 /// The magic number of zstd files.
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
@@ -381,7 +383,11 @@ fn delete_and_restore(store: &Store, folder: &Path) {
     // The accident: all keys and a user are deleted, and the archiver records that too.
     run(&["del", "", "--prefix"]);
     run(&["user", "delete", "ann"]);
-    run(&["put", "later", "1"]);
+    run(&[
+        "put",
+        SECRET_KEY,
+        r#"{"kind":"Secret","apiVersion":"v1","data":{"a":"hunter2"}}"#,
+    ]);
     let last_revision = revision(&etcdctl, &[AS_ROOT]);
     store.wait_restorable(last_revision);
     archiver.stop();
@@ -395,6 +401,7 @@ fn delete_and_restore(store: &Store, folder: &Path) {
         let printed = store.run_expecting_success(&[
             "restore",
             &format!("--to={to}"),
+            "--restore-users",
             &data_dir_flag,
             "--name=m",
             "--initial-cluster=m=http://127.0.0.1:2",
@@ -408,6 +415,16 @@ fn delete_and_restore(store: &Store, folder: &Path) {
         server.wait_ready();
         server
     };
+
+    // A deleted user comes back only on request.
+    let refused = folder.join("refused");
+    let to_flag = format!("--to={time_before_deletion}");
+    let data_dir_flag = format!("--data-dir={}", refused.display());
+    store.assert_fails(
+        &["restore", &to_flag, &data_dir_flag],
+        r#"the user "ann" was deleted"#,
+    );
+    assert!(!refused.exists());
 
     // Restore by time.
     let server_restored_by_time = restore(&time_before_deletion, "by-time");
@@ -448,7 +465,8 @@ fn delete_and_restore(store: &Store, folder: &Path) {
     let snapshot = folder.join("snapshot.db");
     store.run_expecting_success(&[
         "restore",
-        &format!("--to={time_before_deletion}"),
+        &to_flag,
+        "--restore-users",
         &format!("--snapshot={}", snapshot.display()),
     ]);
     let etcd = start_etcd_on_snapshot(&snapshot, folder);
@@ -509,6 +527,12 @@ fn assert_backup_log_shows_users(store: &Store) {
 
     let text = store.run_expecting_success(&["log", "--key=k/00"]);
     assert!(text.contains("put by root \"20\", before \"0\""));
+
+    // The value of a Secret is hidden, also in base64.
+    let log = |flag| store.run_expecting_success(&["log", "--key", SECRET_KEY, flag]);
+    assert!(log("--show-secrets").contains("hunter2"));
+    assert!(!log("-wsimple").contains("hunter2"));
+    assert_eq!(json(&log("-wjson"))["after"]["isHidden"], true);
 }
 
 /// Restores a snapshot file with etcdutl, and starts real etcd on the result.

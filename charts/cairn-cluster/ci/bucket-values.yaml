@@ -42,3 +42,5 @@ spec:
       encryptionKeySecretRef: {name: backup-key}
       formerEncryptionKeySecretRefs: [{name: old-backup-key}]
       to: {time: "2026-12-24T18:00:00Z", history: 5f2d9c1e7a3b8e04}
+      keepUsers: true
+      restoreUsers: false

@@ -1,6 +1,8 @@
 # Backups to Google Cloud Storage, and a cluster that starts from there.
 spec:
   backup:
+    schedule: "0 3 * * *"
+    timeZone: Europe/Berlin
     gcs:
       bucket: backups
       prefix: shop/orders

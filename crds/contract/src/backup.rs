@@ -74,6 +74,12 @@ pub struct Report {
     pub last_base: Option<i64>,
     /// When a test restore of the history last passed.
     pub last_verified: Option<i64>,
+    /// How long a restore of the newest moment would take, at the speed of the last test restores.
+    pub restore_seconds: Option<u64>,
+    /// The size of the archive when it was last listed.
+    pub archive_bytes: u64,
+    /// What a day adds to the archive, before old backups are deleted. `None` in the first hour of a history.
+    pub daily_bytes: Option<u64>,
     /// When the archiver last listed the archive to fill `bases`, in milliseconds since 1970.
     pub listed: Option<i64>,
     /// The newest full backups in the archive, also those from before a restore, the newest first.

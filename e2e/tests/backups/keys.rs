@@ -108,3 +108,18 @@ fn former_keys_decrypt_older_histories() {
     ]);
     assert!(log.contains("revision"), "{log}");
 }
+
+#[test]
+fn new_archive_in_a_bucket_needs_a_key_or_a_choice() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut store = Store::s3(folder.path(), &[]);
+    store.key = None;
+    let (server, _) = start_single(Kind::Cairn, folder.path(), &[]);
+    let backup_now = ["now", "--endpoints", server.url()];
+    store.assert_fails(&backup_now, "in clear text");
+    assert!(contents(&folder.path().join("buckets/backups")).is_empty());
+
+    store.run_expecting_success(&[&backup_now[..], &["--allow-unencrypted"]].concat());
+    // The archive exists now, and goes on.
+    store.take_base(&server);
+}

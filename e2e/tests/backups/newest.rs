@@ -50,8 +50,13 @@ fn restore_refuses_fallback_to_older_base() {
     fs::write(manifest, "").unwrap();
     let older_base_target = format!("index={}", bases[0]["index"]);
     assert_contains(&restore(&store, &[]).unwrap_err(), &older_base_target);
+    // The newest users are unknown, so the older ones return only on request.
     assert_contains(
-        &restore(&store, &["--to", &older_base_target]).unwrap(),
+        &restore(&store, &["--to", &older_base_target]).unwrap_err(),
+        "add --restore-users",
+    );
+    assert_contains(
+        &restore(&store, &["--to", &older_base_target, "--restore-users"]).unwrap(),
         "revision 2 ",
     );
     // A base without any manifest is skipped, and the output mentions it.
@@ -220,4 +225,14 @@ async fn printed_commands_give_one_cluster_with_unused_revisions() {
         );
         last_revision = revision;
     }
+}
+
+#[test]
+fn member_refuses_an_unfinished_restore() {
+    let folder = tempfile::tempdir().unwrap();
+    let data_dir = folder.path().join("data");
+    fs::create_dir_all(data_dir.join("member.restoring")).unwrap();
+    let server = Server::launch_single(Kind::Cairn, &data_dir, folder.path().join("log"), &[]);
+    wait_until("the refusal", || server.log().contains("has not finished"));
+    assert!(!data_dir.join("member").exists());
 }

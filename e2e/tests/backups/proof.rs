@@ -217,7 +217,15 @@ impl ChaosRun {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("snapshot");
         let snapshot = format!("--snapshot={}", path.display());
-        let arguments = ["restore", &snapshot, "--history", history, "--to", target];
+        let arguments = [
+            "restore",
+            &snapshot,
+            "--history",
+            history,
+            "--to",
+            target,
+            "--restore-users",
+        ];
         let output = self.world.store.run(&arguments);
         let stderr = String::from_utf8_lossy(&output.stderr);
         if !output.status.success() {

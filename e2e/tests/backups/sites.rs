@@ -25,7 +25,8 @@ fn promotion_and_restore_need_neither_old_objects_nor_conditional_writes() {
     let [mut east, west] = ["east", "west"].map(|name| Site::new(folder.path(), name, 1));
     east.start_primary(&[]);
     east.run_ok("put key value");
-    store.take_base(&east.servers[0]);
+    let url = east.servers[0].url();
+    store.run_expecting_success(&["now", "--endpoints", url, "--allow-unencrypted"]);
     let archive = folder.path().join("buckets/backups/clusters/a/v1");
     let log = fs::read_dir(archive)
         .unwrap()

@@ -132,6 +132,7 @@ pub fn plan_restore(
         backup: args.backup.clone(),
         undo: None,
         keep_users: args.keep_users,
+        restore_users: args.restore_users,
         skip_safety_backup: args.skip_safety_backup,
         max_downtime: args.max_downtime.map(|time| format!("{}s", time.as_secs())),
     };
@@ -199,6 +200,9 @@ fn describe_restore(
 
     if !args.keep_users {
         lines.push("Users, roles and passwords go back too, unless EtcdUsers and EtcdRoles manage them. --keep-users keeps all.".to_owned());
+    }
+    if !args.keep_users && !args.restore_users {
+        lines.push("If access was withdrawn since the moment, the restore fails and changes nothing, unless you give --keep-users or --restore-users.".to_owned());
     }
     let safety_note = if args.skip_safety_backup {
         "No backup of the current data is taken first."

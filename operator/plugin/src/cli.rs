@@ -267,6 +267,9 @@ pub struct RestoreArgs {
     /// Keep the current users, roles and passwords.
     #[arg(long)]
     pub keep_users: bool,
+    /// Return to the users, roles and passwords of the moment, although access was withdrawn since.
+    #[arg(long, conflicts_with = "keep_users")]
+    pub restore_users: bool,
     /// Take no base backup of the current data first.
     #[arg(long)]
     pub skip_safety_backup: bool,

@@ -354,6 +354,12 @@ fn backups_node(cluster: &EtcdCluster, status: &EtcdClusterStatus, now: Timestam
         backup.lag_seconds.map(|lag| format!("Archive lag: {lag}s")),
         format_time_line("Last base", backup.last_base.as_ref(), now),
         format_time_line("Last test restore", backup.last_verified.as_ref(), now),
+        (backup.restore_seconds)
+            .map(|seconds| format!("A restore reads the archive in: {seconds}s")),
+        (backup.size.as_ref()).map(|size| match &backup.daily_growth {
+            Some(growth) => format!("Size: {size}, and a day adds {growth}"),
+            None => format!("Size: {size}"),
+        }),
     ];
     TreeNode::with_children(
         format!("Backups: {}", backup.archive),

@@ -89,8 +89,9 @@ impl<E: Etcd> Executor<'_, E> {
                 member,
                 from,
                 keep_users,
+                restore_users,
             } => {
-                let mut pod = desired.restore_pod(*member, from, *keep_users)?;
+                let mut pod = desired.restore_pod(*member, from, *keep_users, *restore_users)?;
                 if let Some(pod_spec) = pod.spec.as_mut()
                     && observed.has_wal_volume(*member)
                 {

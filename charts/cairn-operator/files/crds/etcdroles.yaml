@@ -4,7 +4,7 @@ kind: CustomResourceDefinition
 metadata:
   annotations:
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
-    cairn.dev/schema: "20"
+    cairn.dev/schema: "21"
     kustomize.toolkit.fluxcd.io/prune: disabled
   name: etcdroles.cairn.dev
 spec:

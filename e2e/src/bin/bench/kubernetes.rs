@@ -3,6 +3,7 @@
 
 mod capacity;
 mod figures;
+mod restores;
 mod store;
 
 use std::time::Duration;
@@ -44,6 +45,10 @@ pub async fn run(report: &mut Report, arguments: &Arguments) -> bool {
         ends_when_failed: false,
     };
     report.print_baseline_version();
+    if arguments.restores {
+        let length = (arguments.seconds).map_or(COMPACTION_INTERVAL, Duration::from_secs_f64);
+        return restores::run(report, Setup { length, ..setup }).await;
+    }
     report.print(&format!(
         "members: {}, all on one core, and the load on another; syncs delayed by {:?}",
         setup.members, setup.sync_delay
@@ -99,7 +104,7 @@ mod tests {
             ends_when_failed: false,
         };
         for (_, kind) in STORES {
-            let store = LoadedStore::fill(kind, setup).await;
+            let mut store = LoadedStore::fill(kind, setup).await;
 
             // A store that stops for a while must not pass as a fast one.
             let pid = store.cluster.servers()[0].pid().to_string();

@@ -106,6 +106,9 @@ struct Arguments {
     /// Delay each of their syncs by 5 ms, as network disks do
     #[arg(long, requires = "kubernetes")]
     slow_syncs: bool,
+    /// Measure restores and backups of that store instead, with the log of five minutes or of --seconds
+    #[arg(long, requires = "kubernetes", conflicts_with_all = ["only", "members", "slow_syncs"])]
+    restores: bool,
     /// Measure backups and restores instead, on a store of this many megabytes
     #[arg(long, value_name = "MB", conflicts_with_all = ["before", "foreign", "scale"], value_parser = clap::value_parser!(u64).range(1..=10_000))]
     backups: Option<u64>,

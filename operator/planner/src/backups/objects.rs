@@ -30,6 +30,7 @@ use crate::{
         COMPONENT, METRICS_PORT, PLAN_VOLUME, REPOSITORY, SIZE_ANNOTATION, Side, TASK_COMPONENT,
         TEMPLATE_HASH, UNDO_OF_LABEL,
     },
+    schedule::Schedule,
 };
 
 /// How long backups are kept by default: 14 days.
@@ -42,6 +43,12 @@ const SCRATCH_PER_DATABASE: u64 = 3;
 const EPHEMERAL_STORAGE: &str = "ephemeral-storage";
 
 const VELERO_EXCLUSION: &str = "velero.io/exclude-from-backup";
+
+/// The schedule of bases, if the spec has one, or what is wrong with it.
+pub(super) fn base_schedule(backup: &Backup) -> Option<Result<Schedule, String>> {
+    let cron = backup.schedule.as_ref()?;
+    Some(Schedule::read(cron, backup.time_zone.as_deref()))
+}
 
 impl Desired<'_> {
     /// The archiver's Deployment. The archiver reads its Secrets only at startup, so `secrets_hash` is part of the pod
@@ -59,6 +66,14 @@ impl Desired<'_> {
         );
         if let Some(interval) = &backup.base_interval {
             builder.add_flag("base-interval", interval);
+        }
+        // A mistyped schedule must not stop the backups. The condition BackupHealthy reports it.
+        if let (Some(cron), Some(Ok(_))) = (&backup.schedule, base_schedule(backup)) {
+            builder.add_flag("base-schedule", cron);
+            builder.add_flag(
+                "base-time-zone",
+                backup.time_zone.as_deref().unwrap_or("UTC"),
+            );
         }
         let keep = &backup.keep;
         builder.add_flag("keep", keep.within.as_deref().unwrap_or(DEFAULT_KEEP));
@@ -147,6 +162,7 @@ impl Desired<'_> {
         number: i64,
         from: &Origin,
         keep_users: bool,
+        restore_users: bool,
     ) -> Result<Pod, SpecError> {
         let names = self.names;
         let member = self.names.member(number);
@@ -184,6 +200,9 @@ impl Desired<'_> {
         builder.add_flag("cluster-uid", &names.identity);
         if !builder.reads_stdin {
             builder.add_flag("keep-users", keep_users);
+            builder
+                .args
+                .extend(restore_users.then(|| "--restore-users".to_owned()));
         }
 
         let target_flags = [

@@ -5,7 +5,7 @@ use std::time::Duration;
 use contract::backup::{self, MAX_REPORTED_GAPS, Report};
 use crds::{
     backup::{BackupStatus, Gap},
-    duration,
+    duration, quantity,
 };
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Time};
@@ -14,6 +14,7 @@ use crate::{
     archive::Location,
     backups::{
         archiver::{awaits_last_entries, due_steps},
+        objects::base_schedule,
         origin::earlier_moment_warning,
     },
     facts::{
@@ -71,6 +72,7 @@ pub(crate) fn backup_status(facts: &Facts<'_>) -> Option<BackupStatus> {
         recoverable_from: None,
         recoverable_to: None,
         lag_seconds: None,
+        restore_seconds: None,
         ..previous.clone()
     };
     // An archiver that has just started knows nothing yet.
@@ -85,18 +87,21 @@ pub(crate) fn backup_status(facts: &Facts<'_>) -> Option<BackupStatus> {
         .last_base
         .as_ref()
         .filter(|_| !observed.spec.hibernated);
-    status.next_base = last_base.map(|last_base| {
-        Time(saturating_add(
-            last_base.0,
+    let schedule = base_schedule(spec).and_then(Result::ok);
+    status.next_base = last_base.and_then(|Time(last)| match schedule {
+        Some(schedule) => schedule.next_after(*last).map(Time),
+        None => Some(Time(saturating_add(
+            *last,
             interval.unwrap_or(DEFAULT_BASE_INTERVAL),
-        ))
+        ))),
     });
 
-    // `recoverable_to`, the lag and the gaps change all the time. If only they have changed, the status is written at
+    // `recoverable_to`, the lag, the time of a restore and the gaps change all the time. If only they have changed, the status is written at
     // most once in `UPDATE_EVERY`, unless it would promise a point in time that can no longer be restored.
     let with_previous_progress = BackupStatus {
         recoverable_to: previous.recoverable_to.clone(),
         lag_seconds: previous.lag_seconds,
+        restore_seconds: previous.restore_seconds,
         gaps: previous.gaps.clone(),
         ..status.clone()
     };
@@ -117,6 +122,12 @@ fn copy_report(report: &Report, status: &mut BackupStatus) {
     status.history = Some(report.history.clone());
     status.last_base = report.last_base.and_then(time_from_millis);
     status.last_verified = report.last_verified.and_then(time_from_millis);
+    status.restore_seconds = report
+        .restore_seconds
+        .and_then(|seconds| seconds.try_into().ok());
+    status.size =
+        (report.archive_bytes > 0).then(|| quantity::format_rounded(report.archive_bytes));
+    status.daily_growth = report.daily_bytes.map(quantity::format_rounded);
     let gaps = report
         .gaps
         .iter()
@@ -211,10 +222,11 @@ pub(crate) fn backup_condition(facts: &Facts<'_>) -> Option<Finding> {
 /// The archiver outlasts the members, until it has stored their last entries.
 fn hibernated_condition(facts: &Facts<'_>) -> Finding {
     let observed = facts.observed;
-    // It misses the members.
+    // It misses the members, and its archive grows no more.
     let expected = [
         backup::Reason::ClusterUnreachable,
         backup::Reason::ArchiveLagging,
+        backup::Reason::ArchiveNearlyFull,
     ];
     let mut problems = observed
         .backups
@@ -317,6 +329,11 @@ fn find_problem(facts: &Facts<'_>) -> Option<Finding> {
     if report.recoverable_from.is_none() {
         let message = "nothing can be restored until the next base is archived";
         return Some(Finding::refuted(Reason::AwaitingBase, message));
+    }
+    if let Some(Err(error)) = observed.spec.backup.as_ref().and_then(base_schedule) {
+        let message =
+            format!("{error}. Correct spec.backup; until then a base is taken once a day");
+        return Some(Finding::refuted(Reason::InvalidSchedule, message));
     }
     // After a restore, the archiver reports the old cluster ID until it has reconnected.
     (Some(&report.cluster_id) != facts.cluster_id.as_ref()).then(|| {

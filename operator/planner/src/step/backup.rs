@@ -62,6 +62,8 @@ pub enum BackupStep {
         from: Origin,
         /// Whether to keep the newest users in the archive instead of those at that point in time.
         keep_users: bool,
+        /// Whether to restore the users of that point in time although access was withdrawn since.
+        restore_users: bool,
     },
     /// Create the PVC with this name, for the plan of this request.
     CreatePlanVolume(String, Box<EtcdRestore>),

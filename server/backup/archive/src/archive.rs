@@ -83,8 +83,8 @@ pub struct Listing {
     pub damaged: Vec<BaseName>,
     /// The log objects, sorted by their first entry.
     pub logs: Vec<LogName>,
-    /// The total size of the log objects, in bytes.
-    pub log_bytes: u64,
+    /// The last index of each log object, and its size in bytes.
+    pub log_sizes: Vec<(u64, u64)>,
     /// The records of known damage. Objects marked as damaged stay in `bases` and `logs`: they may have been repaired.
     pub marks: Vec<DamageMark>,
 }
@@ -113,6 +113,12 @@ impl Listing {
         let marked = intact.bases.extract_if(.., is_marked);
         intact.damaged.extend(marked.map(|base| base.name));
         intact
+    }
+
+    /// The total size of the log objects that have an entry after this index, in bytes.
+    pub fn log_bytes_after(&self, index: u64) -> u64 {
+        let later = self.log_sizes.iter().filter(|(last, _)| *last > index);
+        later.map(|(_, bytes)| bytes).sum()
     }
 
     /// Whether the history has no bases, log objects or marks.
@@ -272,18 +278,22 @@ impl Archive {
         }
     }
 
-    /// Refuses to add unencrypted backups to encrypted ones, which happens if a user omits the key by mistake. Call it
-    /// before the first write.
+    /// Refuses to begin an archive in a bucket without a key, or to add unencrypted backups to encrypted ones, unless
+    /// the user has chosen that. Call it before the first write.
     ///
     /// # Errors
-    /// [`Error::Unencrypted`], or an error of the store.
+    /// [`Error::NewUnencrypted`], [`Error::Unencrypted`], or an error of the store.
     pub async fn check_encryption(&self) -> Result<(), Error> {
         if self.is_encrypted() || self.keys.allow_unencrypted {
             return Ok(());
         }
+        let names = self.list_folders(&ObjectPath::from(FORMAT_FOLDER)).await?;
+        let ids: Vec<HistoryId> = names.iter().filter_map(|name| name.parse().ok()).collect();
+        if ids.is_empty() && matches!(self.location, Location::Bucket { .. }) {
+            return Err(Error::NewUnencrypted(self.location.to_string()));
+        }
         // All histories are checked, because the one that is being written need not be the one that began last.
-        for name in self.list_folders(&ObjectPath::from(FORMAT_FOLDER)).await? {
-            let Ok(id) = name.parse() else { continue };
+        for id in ids {
             let is_encrypted = match self.read_history(id).await? {
                 Some(history) => history.key_id.is_some(),
                 None => self.has_encrypted_objects(id).await?,
@@ -526,12 +536,12 @@ impl Archive {
             incomplete,
             damaged,
             logs: inventory.logs,
-            log_bytes: inventory.log_bytes,
+            log_sizes: inventory.log_sizes,
             marks,
         })
     }
 
-    /// Writes a log object.
+    /// Writes a log object, and returns its size in bytes.
     ///
     /// # Errors
     /// An error of the store.
@@ -540,7 +550,7 @@ impl Archive {
         history: HistoryId,
         name: &LogName,
         object: LogObject,
-    ) -> Result<(), Error> {
+    ) -> Result<u64, Error> {
         let object_path = history_folder(history)
             .join(LOG_FOLDER)
             .join(name.to_string());
@@ -548,7 +558,8 @@ impl Archive {
         let bytes = spawn_blocking(move || log::encode(&object, encryption.as_ref()))
             .await
             .map_err(io::Error::other)??;
-        self.put(&object_path, bytes.into()).await
+        let size = bytes.len() as u64;
+        self.put(&object_path, bytes.into()).await.map(|()| size)
     }
 
     /// Reads a log object.

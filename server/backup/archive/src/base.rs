@@ -3,7 +3,9 @@
 use std::{
     fs::File,
     io::{self, BufReader, BufWriter, Read, Write},
+    panic::resume_unwind,
     path::Path,
+    thread,
 };
 
 use aws_lc_rs::digest;
@@ -21,6 +23,7 @@ const MIN_PART_BYTES: usize = 5 << 20;
 const TARGET_PART_COUNT: u64 = 9_000;
 /// The size of the buffers for copying a database.
 const CHUNK_BYTES: usize = 1 << 20;
+const QUEUED_CHUNKS: usize = 2;
 
 /// The length and checksum of a database.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,7 +59,7 @@ pub(crate) fn compress(
     Ok(checksum)
 }
 
-fn compress_to<W: Write>(file: File, writer: W) -> io::Result<(Checksum, W)> {
+fn compress_to<W: Write + Send>(file: File, writer: W) -> io::Result<(Checksum, W)> {
     let mut encoder = zstd::Encoder::new(writer, ZSTD_LEVEL)?;
     // zstd's own checksum lets any zstd tool detect damage. The SHA-256 that is returned goes into the manifest.
     encoder.include_checksum(true)?;
@@ -86,22 +89,30 @@ pub(crate) fn decompress(
     Ok(checksum)
 }
 
-fn copy_with_checksum(from: &mut impl Read, to: &mut impl Write) -> io::Result<Checksum> {
+/// A second thread writes, so that zstd has a core of its own when it compresses, and does not wait for the disk.
+fn copy_with_checksum(from: &mut impl Read, to: &mut (impl Write + Send)) -> io::Result<Checksum> {
     let mut sha256 = digest::Context::new(&digest::SHA256);
-    let mut chunk = vec![0; CHUNK_BYTES];
     let mut bytes = 0;
-    loop {
-        let length = from.read(&mut chunk)?;
-        if length == 0 {
-            return Ok(Checksum {
-                bytes,
-                sha256: hex::encode(sha256.finish()),
-            });
+    let (sender, chunks) = std::sync::mpsc::sync_channel::<Vec<u8>>(QUEUED_CHUNKS);
+    thread::scope(|scope| {
+        let writer = scope.spawn(move || chunks.iter().try_for_each(|chunk| to.write_all(&chunk)));
+        // An error drops the sender too, which ends the writer.
+        let sender = sender;
+        loop {
+            let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+            let length = from.take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
+            sha256.update(&chunk);
+            bytes += length as u64;
+            if length == 0 || sender.send(chunk).is_err() {
+                drop(sender);
+                return writer.join().unwrap_or_else(|panic| resume_unwind(panic));
+            }
         }
-        sha256.update(&chunk[..length]);
-        to.write_all(&chunk[..length])?;
-        bytes += length as u64;
-    }
+    })?;
+    Ok(Checksum {
+        bytes,
+        sha256: hex::encode(sha256.finish()),
+    })
 }
 
 /// Cuts the written bytes into parts of `part_size`, and sends each to the upload.

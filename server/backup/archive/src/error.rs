@@ -54,6 +54,11 @@ pub enum Error {
         "{0} has encrypted backups, and this one would not be encrypted: give the key by --encryption-key-file. To stop encrypting, give --allow-unencrypted"
     )]
     Unencrypted(String),
+    /// There is no key, and the bucket has no archive yet.
+    #[error(
+        "a new archive in {0} would hold all values and password hashes in clear text. Make a key with 'openssl rand -base64 32', and give it by --encryption-key-file or spec.backup.encryptionKeySecretRef. Or choose clear text with --allow-unencrypted or spec.backup.allowUnencrypted"
+    )]
+    NewUnencrypted(String),
     /// An object was encrypted with another key, or was modified after it was encrypted.
     #[error(
         "{0} cannot be decrypted with this key: give the key that it was written with, by --former-encryption-key-file. If the key is correct, the object is damaged"

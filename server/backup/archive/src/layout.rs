@@ -163,6 +163,18 @@ pub struct Verification {
     /// Whether the problem is that the replayed log yields a different state than the base, although both are intact.
     #[serde(default)]
     pub differs: bool,
+    /// How fast the test restore was.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub speed: Option<RestoreSpeed>,
+}
+
+/// The speed of a restore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreSpeed {
+    /// Bytes of a base's database that were downloaded and imported in a second.
+    pub base_bytes_per_second: u64,
+    /// Bytes of log objects that were downloaded and applied in a second; `None` if there was no log.
+    pub log_bytes_per_second: Option<u64>,
 }
 
 impl Manifest {

@@ -42,7 +42,7 @@ pub use coverage::{Cause, Coverage, Gap};
 pub use error::{Error, Failure};
 pub use layout::{
     Base, BaseName, DamageMark, FORMAT_FOLDER, History, HistoryId, LogName, Manifest, Parent,
-    Verification,
+    RestoreSpeed, Verification,
 };
 pub use location::{Location, Provider};
 pub use log::decode_plain as decode_log;

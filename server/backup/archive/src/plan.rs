@@ -389,6 +389,7 @@ pub(crate) mod tests {
 
     pub fn with_verification(mut base: Base) -> Base {
         base.verification = Some(Verification {
+            speed: None,
             time: base.manifest.taken,
             from_index: None,
             problem: None,
@@ -418,7 +419,7 @@ pub(crate) mod tests {
             incomplete: Vec::new(),
             damaged: Vec::new(),
             logs,
-            log_bytes: 0,
+            log_sizes: Vec::new(),
             marks: Vec::new(),
         }
     }

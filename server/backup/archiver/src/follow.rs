@@ -281,10 +281,16 @@ impl JournalArchiver {
         let history = self.archive_end.borrow().history.id;
         let upload = async move {
             let mut failures = 0;
-            while let Err(error) = archive.put_log(history, &name, object.clone()).await {
-                status.report_failure(Reason::StoreFailing, &error.into());
+            let bytes = loop {
+                match archive.put_log(history, &name, object.clone()).await {
+                    Ok(bytes) => break bytes,
+                    Err(error) => status.report_failure(Reason::StoreFailing, &error.into()),
+                }
                 failures += 1;
                 sleep(backoff(failures, MAX_BACKOFF)).await;
+            };
+            if let Some(restore) = &mut status.lock().newest_restore {
+                restore.log_bytes += bytes;
             }
             status.clear(Reason::StoreFailing);
             name
@@ -340,7 +346,9 @@ async fn find_history(
         let reason = match &error {
             history::Error::Archive(error) if error.is_transient() => Reason::StoreFailing,
             // This error is permanent, but is reported and retried: an exit would show only as a crash loop.
-            history::Error::Archive(archive::Error::Unencrypted(_)) => Reason::StoreFailing,
+            history::Error::Archive(
+                archive::Error::Unencrypted(_) | archive::Error::NewUnencrypted(_),
+            ) => Reason::StoreFailing,
             history::Error::NotOwned(_) => Reason::ArchiveNotOwned,
             history::Error::Members(FollowError::Failed(_) | FollowError::Truncated) => {
                 Reason::ClusterUnreachable

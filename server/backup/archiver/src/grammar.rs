@@ -12,6 +12,7 @@ use config::{
     values::{non_empty_path, parse_integer},
 };
 use syntax::{EarlyExit, clap_parser, client_flags, pflags::parse_duration};
+use units::Schedule;
 
 /// The name of the command.
 pub const BACKUP: &str = "backup";
@@ -71,6 +72,8 @@ pub enum BackupTask {
         key: String,
         /// The ID of the history to read; the newest one when empty.
         history: String,
+        /// Whether the values of Kubernetes Secrets are shown.
+        show_secrets: bool,
     },
     /// Restore to a point in time.
     Restore(Box<BackupRestore>),
@@ -81,6 +84,8 @@ pub enum BackupTask {
 pub struct BackupRun {
     /// Time between two full backups (bases).
     pub base_interval: Duration,
+    /// When bases are taken, in place of the interval.
+    pub base_schedule: Option<Schedule>,
     /// How long point-in-time restore stays possible. With `None`, nothing is deleted.
     pub keep: Option<Duration>,
     /// Numbers of additional bases to keep: newest, hourly, daily, weekly and monthly.
@@ -100,12 +105,23 @@ pub struct BackupRestore {
     pub to: String,
     /// The ID of the history to restore from; when empty, the only one that contains the restore point.
     pub history: String,
-    /// Whether users and roles are taken from the newest restore point.
-    pub keep_users: bool,
+    /// Which users and roles the restored cluster gets.
+    pub users: Users,
     /// The SHA-256 of a snapshot on standard input, if that is restored in place of the archive.
     pub stdin_sha256: Option<String>,
     /// What the restore creates.
     pub output: RestoreOutput,
+}
+
+/// The users and roles of a restored cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Users {
+    /// Those of the restore point. The restore is refused if access was withdrawn since.
+    UnlessWithdrawn,
+    /// Those of the restore point.
+    OfMoment,
+    /// Those of the newest restore point.
+    Newest,
 }
 
 /// What a restore creates.
@@ -167,7 +183,7 @@ enum BackupArgs {
         /// Try only what a restore needs, and write nothing
         #[arg(long)]
         read_only: bool,
-        /// Accept that there is no --encryption-key-file although the archive has encrypted backups
+        /// Accept that there is no --encryption-key-file for a new archive in a bucket, or for one that has encrypted backups
         #[arg(long)]
         allow_unencrypted: bool,
     },
@@ -199,6 +215,9 @@ enum BackupArgs {
         /// The key (required)
         #[arg(long)]
         key: Option<String>,
+        /// Show the values of Kubernetes Secrets
+        #[arg(long)]
+        show_secrets: bool,
     },
     /// Restore to a point in time: as the data directory of a new member, or as a snapshot file
     Restore {
@@ -249,7 +268,7 @@ struct WriterArgs {
     archive: ArchiveArgs,
     #[command(flatten)]
     scratch: ScratchArgs,
-    /// Write without --encryption-key-file although the archive has encrypted backups
+    /// Write without --encryption-key-file to a new archive in a bucket, or to one that has encrypted backups
     #[arg(long)]
     allow_unencrypted: bool,
     /// Use all endpoints from the cluster member list, also of members that are added later
@@ -270,9 +289,15 @@ struct ReaderArgs {
 
 #[derive(Args)]
 struct RunArgs {
-    /// The interval between full backups (bases); a restore starts from a base and replays the log after it
+    /// The longest interval between full backups (bases); a base is taken earlier if the log would make a restore slow
     #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = parse_duration)]
     base_interval: Duration,
+    /// When bases are taken, in place of --base-interval: a cron expression such as '0 3 * * *', or @daily
+    #[arg(long, value_name = "CRON", conflicts_with = "base_interval")]
+    base_schedule: Option<String>,
+    /// The time zone of --base-schedule, such as Europe/Berlin; by default UTC
+    #[arg(long, value_name = "ZONE", requires = "base_schedule")]
+    base_time_zone: Option<String>,
     /// How long point-in-time restore stays possible, such as 336h; without this flag nothing is deleted
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     keep: Option<Duration>,
@@ -313,6 +338,9 @@ struct RestoreArgs {
     /// Take users, roles and passwords from the newest restore point of the archive
     #[arg(long)]
     keep_users: bool,
+    /// Take users, roles and passwords from the restore point, although access was withdrawn since
+    #[arg(long)]
+    restore_users: bool,
     /// The snapshot file to create, for 'etcdutl snapshot restore'
     #[arg(long, value_name = "FILE")]
     snapshot: Option<String>,
@@ -336,7 +364,7 @@ struct RestoreArgs {
     cluster_uid: Option<String>,
 
     /// Set by the operator: restore the snapshot on standard input, which has this SHA-256, in place of an archive
-    #[arg(long, value_name = "HEX", conflicts_with_all = ["archive", "to", "history", "keep_users"])]
+    #[arg(long, value_name = "HEX", conflicts_with_all = ["archive", "to", "history", "keep_users", "restore_users"])]
     stdin_sha256: Option<String>,
 }
 
@@ -400,13 +428,21 @@ impl BackupArgs {
                 reader,
                 history,
                 key,
+                show_secrets,
             } => {
                 let common_settings = reader.into_command()?;
                 let history = value_or_newest("history", history)?;
                 let key = key
                     .filter(|key| !key.is_empty())
                     .ok_or("--key is missing")?;
-                (common_settings, BackupTask::Log { key, history })
+                (
+                    common_settings,
+                    BackupTask::Log {
+                        key,
+                        history,
+                        show_secrets,
+                    },
+                )
             }
             Self::Restore {
                 mut reader,
@@ -517,6 +553,9 @@ impl RunArgs {
             ),
         };
 
+        let read = |cron: String| Schedule::read(&cron, self.base_time_zone.as_deref());
+        let base_schedule = self.base_schedule.map(read).transpose()?;
+
         let counts = [
             self.keep_last,
             self.keep_hourly,
@@ -526,6 +565,7 @@ impl RunArgs {
         ];
         Ok(BackupRun {
             base_interval: self.base_interval,
+            base_schedule,
             keep: self.keep,
             keep_bases: counts.map(|count| count.try_into().unwrap_or(usize::MAX)),
             verify: self.verify,
@@ -578,10 +618,18 @@ impl RestoreArgs {
             }
         };
 
+        let users = match (self.keep_users, self.restore_users) {
+            (false, false) => Users::UnlessWithdrawn,
+            (false, true) => Users::OfMoment,
+            (true, false) => Users::Newest,
+            (true, true) => {
+                return Err("--keep-users and --restore-users are mutually exclusive".to_owned());
+            }
+        };
         Ok(BackupRestore {
             to,
             history,
-            keep_users: self.keep_users,
+            users,
             stdin_sha256: self.stdin_sha256,
             output,
         })
@@ -689,6 +737,29 @@ mod tests {
             (
                 &["run", "--archive=/a", "--base-interval=1s"],
                 "at least 1m",
+            ),
+            (
+                &["run", "--archive=/a", "--base-schedule=0 3 * *"],
+                "five fields",
+            ),
+            (
+                &[
+                    "run",
+                    "--archive=/a",
+                    "--base-schedule=@daily",
+                    "--base-time-zone=Mars",
+                ],
+                "time zone",
+            ),
+            (
+                &[
+                    "restore",
+                    "--archive=/a",
+                    "--data-dir=d",
+                    "--keep-users",
+                    "--restore-users",
+                ],
+                "mutually exclusive",
             ),
             (&["run", "--archive=/a", "--cert=c"], "--key"),
             (&["run", "--archive=/a", "--user=ann"], "ETCDCTL_PASSWORD"),

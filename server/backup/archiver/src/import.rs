@@ -39,7 +39,9 @@ pub(super) async fn import(
             bump_revision: REVISION_MARGIN,
             ..Restored::default()
         };
-        write_output(&snapshot, &output, restored)
+        write_output(&snapshot, &output, restored, |cluster, revisions, target| {
+            snapshot::restore_rows(&snapshot, cluster, revisions, target)
+        })
     })
     .await?
 }

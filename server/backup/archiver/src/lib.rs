@@ -12,17 +12,19 @@
 //! Writing: `run.rs` is the archiver. In it `follow.rs` archives the journal with the times that `clocks.rs` chooses,
 //! and `maintenance.rs` takes, verifies and deletes bases. `survey.rs` and `scrub.rs` check what the archive still has,
 //! and `status.rs` reports on all of them. `history.rs` finds the cluster's history, and `base.rs` takes a database.
+//! `forecast.rs` estimates the time of a restore and the growth of the archive.
 //! `owner.rs` keeps other clusters out of the archive, and `site.rs` is the link to a standby.
 //!
 //! Reading: `newest.rs` chooses a history, `moment.rs` finds the objects for a moment, and `replay.rs` builds its
 //! state, for `restore.rs`, `verify.rs`, `log.rs`, and `source.rs`, through which the crate `inspect` reads it.
-//! `import.rs` restores a snapshot in place of an archive.
+//! `users.rs` chooses the users of a restored cluster. `import.rs` restores a snapshot in place of an archive.
 
 mod base;
 mod check;
 mod clocks;
 mod folder_owner;
 mod follow;
+mod forecast;
 pub mod grammar;
 mod history;
 mod import;
@@ -45,6 +47,7 @@ mod site;
 mod source;
 mod status;
 mod survey;
+mod users;
 mod verify;
 
 use std::{
@@ -59,6 +62,7 @@ use anyhow::{Context, anyhow};
 use archive::{Archive, Key, Keys, Location, Variables};
 use client::Members;
 use contract::backup::{FAILURE_CODES_VARIABLE, TaskFailure};
+use inspect::value::Secrets;
 use jiff::Timestamp;
 use process::{
     allocator,
@@ -207,9 +211,21 @@ async fn run(backup: &Backup) -> anyhow::Result<()> {
             let archive = open_existing().await?;
             verify::verify_history(&archive, history, *all, &new_scratch()?, backup.json).await
         }
-        BackupTask::Log { key, history } => {
-            let archive = open_existing().await?;
-            log::log(&archive, key, history, &new_scratch()?, backup.json).await
+        BackupTask::Log {
+            key,
+            history,
+            show_secrets,
+        } => {
+            let (archive, secrets) = (open_existing().await?, Secrets::shown_if(*show_secrets));
+            log::log(
+                &archive,
+                key,
+                history,
+                secrets,
+                &new_scratch()?,
+                backup.json,
+            )
+            .await
         }
         BackupTask::Restore(settings) => {
             let output = restore::Output::from_flags(&settings.output)?;

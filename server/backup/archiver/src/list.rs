@@ -46,7 +46,7 @@ pub(super) async fn list(archive: &Archive, json: bool) -> anyhow::Result<()> {
         print_line(&format!(
             "  log objects: {}, {}",
             listing.logs.len(),
-            format_size(listing.log_bytes)
+            format_size(listing.log_bytes_after(0))
         ))?;
     }
     Ok(())
@@ -111,7 +111,7 @@ fn history_to_json(listing: &Listing) -> Value {
         "damagedBases": damaged_bases,
         "damagedLogObjects": damaged_logs,
         "logObjects": listing.logs.len(),
-        "logBytes": listing.log_bytes,
+        "logBytes": listing.log_bytes_after(0),
     })
 }
 

@@ -4,6 +4,7 @@
 use archive::{Archive, Cause, Coverage};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
+use inspect::value::{Secrets, Shown};
 use mvcc::EventKind;
 use prost::Message;
 use proto::{
@@ -31,6 +32,7 @@ pub(super) async fn log(
     archive: &Archive,
     key: &str,
     history: &str,
+    secrets: Secrets,
     scratch: &ScratchDir,
     json: bool,
 ) -> anyhow::Result<()> {
@@ -49,10 +51,11 @@ pub(super) async fn log(
         let key = Bytes::copy_from_slice(key.as_bytes());
         let print_changes = move |replayed: &ReplayedEntry<'_>| -> anyhow::Result<()> {
             for change in find_changes(replayed, &key)? {
+                let values = Values { key: &key, secrets };
                 let line = if json {
-                    change.to_json().to_string()
+                    change.to_json(values).to_string()
                 } else {
-                    change.to_text()
+                    change.to_text(values)
                 };
                 print_line(&line)?;
             }
@@ -172,17 +175,40 @@ fn txn_writes_key(txn: &TxnRequest, key: &[u8]) -> bool {
     })
 }
 
-/// Quotes and escapes a value for text output, and truncates a long one.
-fn format_value(value: &[u8]) -> String {
-    let text: String = String::from_utf8_lossy(value).escape_debug().collect();
-    match text.char_indices().nth(MAX_SHOWN_CHARS) {
-        Some((end, _)) => format!("\"{}\"… ({} bytes)", &text[..end], value.len()),
-        None => format!("\"{text}\""),
+/// Prints the values of a key, and hides those that `cairn history` hides.
+#[derive(Clone, Copy)]
+struct Values<'a> {
+    key: &'a [u8],
+    secrets: Secrets,
+}
+
+impl Values<'_> {
+    fn is_hidden(self, value: &[u8]) -> bool {
+        Shown::new(self.key, value, self.secrets).is_hidden
+    }
+
+    /// Quotes and escapes a value, and truncates a long one.
+    fn to_text(self, value: &[u8]) -> String {
+        if self.is_hidden(value) {
+            return format!("(hidden without --show-secrets, {} bytes)", value.len());
+        }
+        let text: String = String::from_utf8_lossy(value).escape_debug().collect();
+        match text.char_indices().nth(MAX_SHOWN_CHARS) {
+            Some((end, _)) => format!("\"{}\"… ({} bytes)", &text[..end], value.len()),
+            None => format!("\"{text}\""),
+        }
+    }
+
+    fn to_json(self, value: &[u8]) -> Value {
+        if self.is_hidden(value) {
+            return json!({ "isHidden": true, "bytes": value.len() });
+        }
+        BASE64_STANDARD.encode(value).into()
     }
 }
 
 impl Change {
-    fn to_text(&self) -> String {
+    fn to_text(&self, values: Values<'_>) -> String {
         let time =
             units::format_millis(self.time).unwrap_or_else(|| "at an unknown time".to_owned());
         let user = match self.user.as_str() {
@@ -190,7 +216,7 @@ impl Change {
             user => format!(" by {user}"),
         };
         let describe_old = |value: &Option<Bytes>| match value {
-            Some(value) => format!(", before {}", format_value(value)),
+            Some(value) => format!(", before {}", values.to_text(value)),
             None => String::new(),
         };
 
@@ -201,7 +227,7 @@ impl Change {
                 revision,
             } => format!(
                 "{time} revision {revision}: put{user} {}{}",
-                format_value(new_value),
+                values.to_text(new_value),
                 describe_old(old_value)
             ),
             ChangeKind::Deleted {
@@ -225,9 +251,8 @@ impl Change {
         }
     }
 
-    fn to_json(&self) -> Value {
-        let encode =
-            |value: &Option<Bytes>| value.as_ref().map(|value| BASE64_STANDARD.encode(value));
+    fn to_json(&self, values: Values<'_>) -> Value {
+        let encode = |value: &Option<Bytes>| value.as_ref().map(|value| values.to_json(value));
         let mut object = json!({ "time": units::format_millis(self.time), "index": self.index, "user": self.user });
         let details = match &self.kind {
             ChangeKind::Put {
@@ -235,7 +260,7 @@ impl Change {
                 new_value,
                 revision,
             } => json!({ "change": "put", "revision": revision, "before": encode(old_value),
-                "after": BASE64_STANDARD.encode(new_value) }),
+                "after": values.to_json(new_value) }),
             ChangeKind::Deleted {
                 old_value,
                 revision,

@@ -7,6 +7,7 @@ use anyhow::Context;
 use archive::{Archive, Base, Retention};
 use client::{FollowError, Members};
 use contract::backup::Reason;
+use jiff::Timestamp;
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -16,6 +17,7 @@ use tracing::{info, warn};
 use super::{
     backoff, base,
     follow::ArchivePosition,
+    forecast::NewestRestore,
     grammar::BackupRun,
     now,
     scratch::ScratchDir,
@@ -31,6 +33,31 @@ const ROUND_EVERY: Duration = Duration::from_secs(3600);
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
 /// How long the verification of a base waits until the log is archived up to that base.
 const LOG_WAIT: Duration = Duration::from_secs(60);
+
+/// How often a pause looks whether the log has grown too long for a quick restore.
+const DEADLINE_CHECK_EVERY: Duration = Duration::from_secs(5);
+
+/// The time from `taken`, in milliseconds since 1970, until the clock asks for the next base.
+fn interval_after(settings: &BackupRun, taken: i64) -> Duration {
+    let by_schedule = settings.base_schedule.as_ref().and_then(|schedule| {
+        let taken = Timestamp::from_millisecond(taken).ok()?;
+        Some(
+            schedule
+                .next_after(taken)?
+                .duration_since(taken)
+                .unsigned_abs(),
+        )
+    });
+    by_schedule.unwrap_or(settings.base_interval)
+}
+
+/// The mean time between the next bases that the clock asks for.
+fn usual_interval(settings: &BackupRun) -> Duration {
+    const BASES: u32 = 30;
+    let first = now() + interval_after(settings, now()).as_millis() as i64;
+    let later = |time, _| time + interval_after(settings, time).as_millis() as i64;
+    Duration::from_millis((0..BASES).fold(first, later).abs_diff(first)) / BASES
+}
 
 pub(super) struct Maintenance {
     archive: Archive,
@@ -71,6 +98,7 @@ impl Maintenance {
                 archive_end.clone(),
                 status.clone(),
                 retention,
+                usual_interval(settings),
             ),
             archive,
             members,
@@ -116,7 +144,17 @@ impl Maintenance {
             tokio::select! {
                 () = sleep(pause) => {}
                 () = self.monitor.damage_found.notified() => {}
+                () = self.wait_for_long_log(), if failures == 0 => {}
                 _ = positions.wait_for(|position| is_other_history(position) || position.start != at_round_start.start) => {}
+            }
+        }
+    }
+
+    async fn wait_for_long_log(&self) {
+        loop {
+            sleep(DEADLINE_CHECK_EVERY).await;
+            if (self.status.lock().newest_restore).is_some_and(|restore| restore.needs_base()) {
+                return;
             }
         }
     }
@@ -168,29 +206,34 @@ impl Maintenance {
         Some(pause)
     }
 
-    /// The time until the next base is due. Zero if no intact base and log lead to the last archived entry.
+    /// The time until the next base is due. Zero if no intact base and log lead to the last archived entry, or if that
+    /// log would make a restore slow.
     fn until_next_base(&self, survey: &Survey) -> Duration {
         let Some(newest) = survey.intact.bases.last().filter(|_| survey.is_complete) else {
             return Duration::ZERO;
         };
-        let mut interval = self.settings.base_interval;
+        if NewestRestore::of(&survey.intact).is_some_and(|restore| restore.needs_base()) {
+            return Duration::ZERO;
+        }
+        // A wrong clock can date a base in the future, which must not defer the next one. Bases are sorted by index, so
+        // an idle cluster has several newest ones. Take the age from the one whose date is closest to now.
+        let now = now();
+        let same_index = survey
+            .intact
+            .bases
+            .iter()
+            .filter(|base| base.name.index == newest.name.index);
+        let ages = same_index.map(|base| now.abs_diff(base.manifest.taken));
+        let age_ms = ages.min().unwrap_or_default();
+
+        let mut interval = interval_after(&self.settings, now.saturating_sub_unsigned(age_ms));
         let has_failed_verification =
             newest.verification.is_some() && newest.verified_at().is_none();
         // Replace a base that failed its verification early.
         if has_failed_verification {
             interval = interval.min(ROUND_EVERY);
         }
-        // A wrong clock can date a base in the future, which must not defer the next one. Bases are sorted by index, so
-        // an idle cluster has several newest ones. Take the age from the one whose date is closest to now.
-        let same_index = survey
-            .intact
-            .bases
-            .iter()
-            .filter(|base| base.name.index == newest.name.index);
-        let age_ms = same_index
-            .map(|base| now().abs_diff(base.manifest.taken))
-            .min();
-        interval.saturating_sub(Duration::from_millis(age_ms.unwrap_or_default()))
+        interval.saturating_sub(Duration::from_millis(age_ms))
     }
 
     async fn take_base(&self, survey: &Survey) -> anyhow::Result<()> {

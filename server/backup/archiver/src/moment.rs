@@ -46,6 +46,8 @@ pub(super) struct RestoreSource {
     pub base: Base,
     pub objects: Vec<LogName>,
     pub stop: Stop,
+    /// Whether keys and leases are replayed. Without them, a replay is quick and gives the users and roles.
+    pub has_keys: bool,
     /// Warnings for the user about how the restored moment may differ from the requested one.
     pub warnings: Vec<String>,
 }
@@ -57,6 +59,7 @@ impl RestoreSource {
             base: plan.base.clone(),
             objects: plan.objects.into_iter().copied().collect(),
             stop: plan.stop,
+            has_keys: true,
             warnings: Vec::new(),
         }
     }

@@ -58,8 +58,10 @@ impl Outcome {
                 target,
                 ..
             } => format!(
-                " to {path}. Start the member {} with --data-dir={path}",
+                " to {path}. Start the member {} with --data-dir={path}{}",
                 initial_cluster.name,
+                (target.wal_dir.as_ref())
+                    .map_or_else(String::new, |wal| format!(" --wal-dir={}", path_word(wal))),
                 path = path_word(&target.data_dir)
             ),
             Output::Snapshot { path, members } => {

@@ -6,7 +6,7 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context, bail, ensure};
@@ -25,7 +25,7 @@ use proto::{
 };
 use state::{
     Machine, Options, Outcome,
-    journal::{position, without_members},
+    journal::{position, without_keys, without_members},
 };
 use tokio::{sync::mpsc, task::spawn_blocking};
 
@@ -35,12 +35,15 @@ use super::{
     scratch::{LockedTempDir, ScratchDir},
 };
 
-/// The engine is flushed when it has this many unflushed bytes.
-const FLUSH_AT_BYTES: u64 = 32 << 20;
+/// The engine's buffers are those of a member with this limit of its memory.
+const MEMORY_LIMIT: u64 = 512 << 20;
+/// Compactions are carried out when the state has grown by half, and by at least this. Until then the files of values
+/// are only appended to, whereas each compaction makes RocksDB rewrite them all.
+const MIN_UNCOMPACTED_BYTES: i64 = 64 << 20;
 /// The size of the engine's block cache. It is small because a replay reads most rows only once.
 const CACHE_BYTES: usize = 16 << 20;
 /// Log objects that are read ahead.
-const READ_AHEAD_OBJECTS: usize = 4;
+const READ_AHEAD_OBJECTS: usize = 8;
 /// Maximum number of entries in one engine write. A log object limits their total size to 4 MiB.
 const MAX_BATCH_ENTRIES: usize = 4096;
 
@@ -59,8 +62,12 @@ pub(super) type Observer = Box<dyn FnMut(&ReplayedEntry<'_>) -> anyhow::Result<(
 /// deleted.
 pub(super) struct ReplayedState {
     pub machine: Machine<RocksEngine>,
+    engine: Arc<RocksEngine>,
     /// The first time at which the last entry is known to have been applied, in milliseconds since 1970; 0 if unknown.
     pub time: i64,
+    /// How long it took to download and import the base, and to apply the log.
+    pub base_time: Duration,
+    pub log_time: Duration,
     temp_dir: LockedTempDir,
 }
 
@@ -68,6 +75,12 @@ impl ReplayedState {
     /// Drops the state machine. A view of it keeps the engine open, and needs the returned folder.
     pub fn into_files(self) -> LockedTempDir {
         self.temp_dir
+    }
+
+    /// Drops the state machine, and lets `change` work on its engine.
+    pub fn with_engine<T>(self, change: impl FnOnce(&Arc<RocksEngine>) -> T) -> T {
+        drop(self.machine);
+        change(&self.engine)
     }
 }
 
@@ -78,7 +91,8 @@ pub(super) struct DamagedBase(archive::Error);
 
 /// The engines in a temporary folder.
 pub(super) fn engines_in(temp_dir: &LockedTempDir) -> Engines {
-    Engines::new(temp_dir.path().join("engine")).with_cache(CACHE_BYTES)
+    let engines = Engines::new(temp_dir.path().join("engine"));
+    engines.fit(Some(MEMORY_LIMIT)).with_cache(CACHE_BYTES)
 }
 
 /// Replays `source`. If its base is damaged, falls back to earlier bases, one after the other. `announce` is called
@@ -103,7 +117,10 @@ pub(super) async fn replay_from_any_base(
                     return Err(error);
                 };
                 eprintln!("Warning: {error}");
-                source = earlier;
+                source = RestoreSource {
+                    has_keys: source.has_keys,
+                    ..earlier
+                };
             }
             replayed => return replayed,
         }
@@ -120,11 +137,14 @@ pub(super) async fn replay(
     scratch: &ScratchDir,
     observer: Option<Observer>,
 ) -> anyhow::Result<ReplayedState> {
+    let began = Instant::now();
     let manifest = &source.base.manifest;
+    let has_keys = source.has_keys;
     // The workspace holds the downloaded database, and the engine that is imported from it.
+    let imported_bytes = if has_keys { manifest.bytes } else { 0 };
     let needed_bytes = manifest
         .bytes
-        .saturating_add(room::free_bytes_to_install(manifest.bytes));
+        .saturating_add(room::free_bytes_to_install(imported_bytes));
     let temp_dir = scratch.create_temp_dir(needed_bytes)?;
 
     let database_path = temp_dir.path().join("database");
@@ -150,7 +170,7 @@ pub(super) async fn replay(
     let stop = source.stop;
     let engines = engines_in(&temp_dir);
     let import_task = spawn_blocking(move || {
-        let replay = Replayer::open(&base, &database_path, &engines, observer)?;
+        let replay = Replayer::open(&base, &database_path, &engines, has_keys, observer)?;
         // The engine has all the data, so the downloaded database is no longer needed.
         std::fs::remove_file(&database_path)?;
         anyhow::Ok(replay)
@@ -160,6 +180,7 @@ pub(super) async fn replay(
         import_task,
     )
     .await??;
+    let base_time = began.elapsed();
 
     // Log objects are downloaded while a thread applies the earlier ones.
     let (sender, mut receiver) = mpsc::channel::<Result<LogObject, archive::Error>>(1);
@@ -196,10 +217,13 @@ pub(super) async fn replay(
         download,
     )
     .await;
-    let (machine, time) = apply_task.await??;
+    let replay = apply_task.await??;
     Ok(ReplayedState {
-        machine,
-        time,
+        machine: replay.machine,
+        engine: replay.engine,
+        time: replay.time,
+        base_time,
+        log_time: began.elapsed() - base_time,
         temp_dir,
     })
 }
@@ -207,6 +231,11 @@ pub(super) async fn replay(
 /// A state machine that was imported from a base, and applies log objects in order.
 struct Replayer {
     machine: Machine<RocksEngine>,
+    engine: Arc<RocksEngine>,
+    /// See [`RestoreSource::has_keys`].
+    has_keys: bool,
+    /// The size of the state when it last had no compaction to carry out.
+    compacted_bytes: i64,
     /// The last applied entry.
     last: Position,
     /// Whether `last.checksum` is valid. The manifest of a base may lack the checksum of its last entry.
@@ -221,9 +250,11 @@ impl Replayer {
         base: &Base,
         file: &Path,
         engines: &Engines,
+        has_keys: bool,
         observer: Option<Observer>,
     ) -> anyhow::Result<Self> {
-        let source = Source::open(file)?;
+        // The download has compared the file with the SHA-256 in its manifest.
+        let source = Source::open_verified(file, has_keys)?;
         source.check_index(base.name.index)?;
         let engine = Arc::new(engines.import(&source)?);
         let options = Options {
@@ -234,8 +265,12 @@ impl Replayer {
             min_lease_ttl: base.manifest.min_lease_ttl,
         };
         let manifest = &base.manifest;
+        let machine = Machine::open(Arc::clone(&engine), options)?;
         Ok(Self {
-            machine: Machine::open(engine, options)?,
+            compacted_bytes: machine.published().view.size_in_use(),
+            machine,
+            engine,
+            has_keys,
             last: Position {
                 index: manifest.index,
                 term: manifest.term,
@@ -286,15 +321,21 @@ impl Replayer {
             entries.retain(|entry| entry.index() <= index);
         }
 
-        // Apply one entry at a time to stop at an exact revision, or to show the observer each entry's effect.
-        let batch_size = if matches!(stop, Stop::Revision(_)) || self.observer.is_some() {
-            1
-        } else {
-            MAX_BATCH_ENTRIES
-        };
         let mut entries = entries.into_iter();
         loop {
-            let batch: Vec<Entry> = entries.by_ref().take(batch_size).collect();
+            let batch_size = match stop {
+                // The observer is shown each entry's effect.
+                _ if self.observer.is_some() => 1,
+                // An entry raises the revision by at most one, so no batch passes the stop.
+                Stop::Revision(revision) => {
+                    usize::try_from(revision - self.revision()).unwrap_or(1)
+                }
+                Stop::End | Stop::Index(_) => MAX_BATCH_ENTRIES,
+            };
+            let batch = entries
+                .by_ref()
+                .take(batch_size.clamp(1, MAX_BATCH_ENTRIES));
+            let batch: Vec<Entry> = batch.collect();
             let Some(last) = batch.last() else {
                 return Ok(());
             };
@@ -306,13 +347,16 @@ impl Replayer {
             self.knows_checksum = true;
             // No client waits for a reply. Leases do not expire during a replay, so its clock stays at zero.
             let response_limit = |_: u64| None;
-            let batch: Vec<Entry> = batch.into_iter().map(without_members).collect();
+            let mut batch: Vec<Entry> = batch.into_iter().map(without_members).collect();
+            if !self.has_keys {
+                batch = batch.into_iter().map(without_keys).collect();
+            }
             let mut outcome = self
                 .machine
                 .apply(&batch, Duration::ZERO, &response_limit)?;
             // The state machine may apply only the beginning of a large batch.
             while let unapplied @ [_, ..] = outcome.rest_of(&batch) {
-                self.compact_and_flush()?;
+                self.compact_if_grown()?;
                 outcome = self
                     .machine
                     .apply(unapplied, Duration::ZERO, &response_limit)?;
@@ -331,7 +375,7 @@ impl Replayer {
                     outcome: &outcome,
                 })?;
             }
-            self.compact_and_flush()?;
+            self.compact_if_grown()?;
         }
     }
 
@@ -347,24 +391,30 @@ impl Replayer {
         self.machine.published().view.revision()
     }
 
-    /// Compacts and flushes, as the apply thread of a member does between entries.
-    fn compact_and_flush(&mut self) -> anyhow::Result<()> {
+    fn compact_if_grown(&mut self) -> anyhow::Result<()> {
+        let bytes = self.machine.published().view.size_in_use();
+        if !self.machine.compaction_pending() {
+            self.compacted_bytes = bytes;
+        } else if bytes - self.compacted_bytes > MIN_UNCOMPACTED_BYTES.max(self.compacted_bytes / 2)
+        {
+            self.compact()?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the rows that the applied compactions have made unreadable.
+    fn compact(&mut self) -> anyhow::Result<()> {
         while self.machine.compaction_pending() {
             if self.machine.compaction_step()? == CompactionProgress::Idle {
                 break;
             }
         }
-        let engine = self.machine.engine();
-        if engine.unflushed_bytes() >= FLUSH_AT_BYTES {
-            let wait_until_durable = true;
-            engine.flush_all(wait_until_durable)?;
-        }
         Ok(())
     }
 
-    /// Returns the state machine and its time. Fails if the log ended before `stop`.
-    fn finish(mut self, stop: Stop) -> anyhow::Result<(Machine<RocksEngine>, i64)> {
-        self.compact_and_flush()?;
+    /// Fails if the log ended before `stop`.
+    fn finish(mut self, stop: Stop) -> anyhow::Result<Self> {
+        self.compact()?;
         let reached = stop == Stop::End || self.has_reached(stop);
         if !reached {
             let index = self.last.index;
@@ -372,6 +422,6 @@ impl Replayer {
             let end = format!("the archive ends with revision {revision}, index {index}");
             return Err(anyhow::anyhow!(end)).context("the archive does not have this moment");
         }
-        Ok((self.machine, self.time))
+        Ok(self)
     }
 }

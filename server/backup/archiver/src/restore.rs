@@ -2,15 +2,20 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
+    fs, io,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use anyhow::{Context, ensure};
 use archive::{Archive, Listing, plan};
 use contract::{IDENTITY_FILE, Identity, backup::Restored};
-use datadir::{folder_of, read_identity, sync_folder, write_synced};
-use snapshot::{InitialCluster, InitialMember, Revisions, Rows, Target};
+use datadir::{database::Engines, folder_of, read_identity, sync_folder, write_synced};
+use engine::RocksEngine;
+use mvcc::Engine;
+use process::format_error;
+use snapshot::{InitialCluster, InitialMember, Revisions, Rows, State, Target};
+use state::{NewCluster, begin_cluster};
 use tokio::task::spawn_blocking;
 
 use super::{
@@ -20,8 +25,9 @@ use super::{
     now,
     progress::with_progress,
     replay::replay_from_any_base,
-    rows::{AuthRows, RestoredRows},
+    rows::prepare_for_restore,
     scratch::ScratchDir,
+    users::UsersPlan,
 };
 
 /// A restored cluster starts this far above the newest archived revision. Clients may have seen revisions that were
@@ -160,16 +166,7 @@ pub(super) async fn restore(
             moment::find_source(archive, &listings, &settings.history, target).await?
         }
     };
-    let users = if settings.keep_users {
-        let any_history = "";
-        let newest =
-            moment::find_source(archive, &listings, any_history, plan::Target::Newest).await;
-        let newest = newest.context("--keep-users needs the newest moment of the archive")?;
-        let state = replay_from_any_base(archive, &listings, newest, scratch, announce).await?;
-        Some(AuthRows::read(state.machine.published().view.snapshot())?)
-    } else {
-        None
-    };
+    let users = UsersPlan::make(archive, &listings, settings, &source, scratch).await?;
 
     let history = source.history.to_string();
     let mut warnings = source.warnings.clone();
@@ -205,9 +202,8 @@ pub(super) async fn restore(
     let age_ms = began.map_or(0, |began| now().saturating_sub(began).max(0));
     let margin = REVISION_MARGIN + age_ms.unsigned_abs() * REVISIONS_PER_MILLISECOND;
     let write_task = spawn_blocking(move || {
-        // Move the whole struct into the closure, not only `machine`: the temporary folder must outlive the engine.
-        let state = state;
         let published = state.machine.published();
+        let replacements = users.into_replacements(&published.auth)?;
         let revision = published.view.revision();
         let later_revision_count =
             u64::try_from(newest_revision.saturating_sub(revision)).unwrap_or_default();
@@ -220,10 +216,6 @@ pub(super) async fn restore(
             cluster_id: String::new(),
             warnings,
         };
-        let rows = RestoredRows {
-            state: published.view.snapshot(),
-            users: users.as_ref(),
-        };
         let members = published.members.voters().map(|member| InitialMember {
             // A member that has never started has no name.
             name: if member.name.is_empty() {
@@ -233,10 +225,17 @@ pub(super) async fn restore(
             },
             peer_urls: member.peer_urls.clone(),
         });
+        let (members, time) = (members.collect(), state.time);
+        // It holds the engine open, whose folder ends with `state`.
+        drop(published);
+        let restored = state.with_engine(|engine| {
+            prepare_for_restore(engine, replacements)?;
+            write_replayed(engine, &output, restored)
+        })?;
         Ok(Outcome {
-            restored: write_output(&rows, &output, restored)?,
-            time: state.time,
-            members: members.collect(),
+            restored,
+            time,
+            members,
         })
     });
     with_progress(|| "writing the restored database".to_owned(), write_task).await?
@@ -251,18 +250,49 @@ fn announce(source: &RestoreSource) {
     );
 }
 
-/// Writes `rows` as a snapshot or a data directory. Returns `restored`, with the new cluster ID for a data directory.
+/// A data directory gets the files of the engine as they are, so the member starts on them at once.
+fn write_replayed(
+    engine: &Arc<RocksEngine>,
+    output: &Output,
+    restored: Restored,
+) -> anyhow::Result<Restored> {
+    let write_state = |member_dir: &Path, new: &NewCluster| {
+        let begin = || {
+            let revision = begin_cluster(Arc::clone(engine), &new.members, new.applied, new.bump)?;
+            Engines::of_member(member_dir).adopt(engine, new.applied.index)?;
+            anyhow::Ok(revision)
+        };
+        begin().map_err(|error| io::Error::other(format_error(&error)))
+    };
+    let rows = engine.snapshot()?;
+    write_output(
+        &State(&rows),
+        output,
+        restored,
+        |cluster, revisions, target| {
+            snapshot::restore_with(cluster, revisions, target, write_state)
+        },
+    )
+}
+
+/// Writes `rows` as a snapshot, or lets `create_member` write a data directory. Returns `restored`, with the new
+/// cluster ID for a data directory.
 pub(super) fn write_output(
     rows: &impl Rows,
     output: &Output,
     mut restored: Restored,
+    create_member: impl FnOnce(
+        &InitialCluster,
+        &Revisions,
+        &Target,
+    ) -> Result<snapshot::Restored, snapshot::Error>,
 ) -> anyhow::Result<Restored> {
     let revisions = Revisions {
         bump: restored.bump_revision,
         mark_compacted: true,
     };
-    let create_member = |initial_cluster, target| {
-        ::snapshot::restore_rows(rows, initial_cluster, &revisions, target)
+    let create_member = |initial_cluster: &InitialCluster, target: &Target| {
+        create_member(initial_cluster, &revisions, target)
             .map(|member| format!("{:x}", member.cluster_id))
     };
 

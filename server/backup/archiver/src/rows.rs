@@ -1,15 +1,29 @@
-//! Reads the rows of a replayed state, to restore a cluster or to compare two states.
+//! The rows of a replayed state that a restore changes, or that a verification compares.
 
-use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use mvcc::{Family, Read};
+use mvcc::{Engine, Family, Read, Store};
 use prost::Message;
 use proto::leasepb::Lease;
-use snapshot::Rows;
-use state::{BucketSink, CopyError};
 
 /// The column families that hold users, roles, and whether authentication is enabled.
 pub(super) const AUTH_FAMILIES: [Family; 3] = [Family::Auth, Family::AuthRoles, Family::AuthUsers];
+
+/// All rows of a family, other than of one for keys. They fit in memory, because every member holds them too.
+pub(super) struct FamilyRows {
+    family: Family,
+    rows: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+impl FamilyRows {
+    pub fn read(state: &impl Read, family: Family) -> anyhow::Result<Self> {
+        let mut rows = Vec::new();
+        visit_rows(state, family, |key, value| {
+            rows.push((key.to_vec(), value.to_vec()));
+        })?;
+        Ok(Self { family, rows })
+    }
+}
 
 /// Calls `visit` with the key and value of each row of a family.
 pub(super) fn visit_rows(
@@ -38,82 +52,33 @@ pub(super) fn with_full_ttl(row: &[u8]) -> Vec<u8> {
     }
 }
 
-/// The rows of users and roles, by bbolt bucket name and key. They fit in memory, because every member holds them too.
-pub(super) struct AuthRows(BTreeMap<&'static str, BTreeMap<Vec<u8>, Vec<u8>>>);
+/// Prepares a state for a restored cluster. Leases get their full TTL. Alarms are dropped, because they refer to the
+/// disks and members of the old cluster. Each of `replacements` takes the place of its family.
+pub(super) fn prepare_for_restore<E: Engine>(
+    engine: &Arc<E>,
+    mut replacements: Vec<FamilyRows>,
+) -> anyhow::Result<()> {
+    let mut leases = FamilyRows::read(&**engine, Family::Lease)?;
+    for (_, row) in &mut leases.rows {
+        *row = with_full_ttl(row);
+    }
+    let no_alarms = FamilyRows {
+        family: Family::Alarm,
+        rows: Vec::new(),
+    };
+    replacements.extend([leases, no_alarms]);
 
-impl AuthRows {
-    pub fn read(state: &impl Read) -> anyhow::Result<Self> {
-        let mut users = Self(BTreeMap::new());
-        for family in AUTH_FAMILIES {
-            let rows = users.0.entry(family.name()).or_default();
-            visit_rows(state, family, |key, value| {
-                rows.insert(key.to_vec(), value.to_vec());
-            })?;
+    let mut store = Store::open(Arc::clone(engine))?;
+    for FamilyRows { family, rows } in replacements {
+        let old = FamilyRows::read(&**engine, family)?;
+        let mut writer = store.begin();
+        for (key, _) in old.rows {
+            writer.delete_row(family, &key)?;
         }
-        Ok(users)
-    }
-}
-
-/// The initial state of a restored cluster. Leases get their full TTL. Alarms are dropped, because they refer to the
-/// disks and members of the old cluster.
-pub(super) struct RestoredRows<'a, S> {
-    pub state: &'a S,
-    /// If set, these users and roles replace those of `state`.
-    pub users: Option<&'a AuthRows>,
-}
-
-impl<S: Read> Rows for RestoredRows<'_, S> {
-    fn copy_to<K: BucketSink>(&self, sink: &mut K) -> Result<(), CopyError<K::Error>> {
-        state::export(
-            self.state,
-            &mut Filter {
-                sink,
-                users: self.users,
-                row_action: RowAction::Keep,
-            },
-        )
-    }
-}
-
-/// What happens to the rows of a bucket.
-#[derive(Clone, Copy)]
-enum RowAction {
-    Drop,
-    ResetTtl,
-    Keep,
-}
-
-/// Passes exported rows on to `sink`, but drops alarms, resets lease TTLs and replaces users.
-struct Filter<'a, K> {
-    sink: &'a mut K,
-    users: Option<&'a AuthRows>,
-    /// The treatment of the bucket that is being exported.
-    row_action: RowAction,
-}
-
-impl<K: BucketSink> BucketSink for Filter<'_, K> {
-    type Error = K::Error;
-
-    fn begin_bucket(&mut self, name: &str) -> Result<(), K::Error> {
-        let replacement = self.users.and_then(|users| users.0.get(name));
-        self.row_action = match (name, replacement) {
-            ("alarm", _) | (_, Some(_)) => RowAction::Drop,
-            ("lease", _) => RowAction::ResetTtl,
-            _ => RowAction::Keep,
-        };
-        self.sink.begin_bucket(name)?;
-        // Write the replacement rows here. The original rows of the bucket follow, and are dropped.
-        replacement
-            .into_iter()
-            .flatten()
-            .try_for_each(|(key, value)| self.sink.add_row(key, value))
-    }
-
-    fn add_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), K::Error> {
-        match self.row_action {
-            RowAction::Drop => Ok(()),
-            RowAction::ResetTtl => self.sink.add_row(key, &with_full_ttl(value)),
-            RowAction::Keep => self.sink.add_row(key, value),
+        for (key, row) in rows {
+            writer.put_row(family, &key, &row)?;
         }
+        writer.commit()?;
     }
+    Ok(())
 }

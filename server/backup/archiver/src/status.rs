@@ -15,11 +15,16 @@ use tokio::{
 };
 use tracing::error;
 
+use super::{
+    forecast::{Growth, NewestRestore},
+    progress::format_size,
+};
+
 /// A longer lag of the archive is reported as a problem. A healthy archiver lags by less than ten seconds.
 const MAX_LAG: Duration = Duration::from_secs(60);
 /// How often the free space of an archive's volume is measured.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// A volume is nearly full when its free space is below this plus the size of two bases.
+/// A volume is nearly full when its free space is below this, two bases, and the growth of the next days.
 const MIN_FREE_BYTES: u64 = 256 << 20;
 
 /// The archiver's state. Clones share it.
@@ -40,6 +45,8 @@ pub(super) struct State {
     /// The number of gaps that the history had at the last survey.
     pub current_gap_count: usize,
     pub archive_bytes: u64,
+    pub newest_restore: Option<NewestRestore>,
+    pub growth: Option<Growth>,
     free_bytes: Option<u64>,
     failures: BTreeMap<Reason, String>,
 }
@@ -54,6 +61,8 @@ impl Status {
             gaps_total: 0,
             current_gap_count: 0,
             archive_bytes: 0,
+            newest_restore: None,
+            growth: None,
             free_bytes: None,
             failures: BTreeMap::new(),
         })))
@@ -118,7 +127,19 @@ impl State {
             .bases
             .first()
             .map_or(0, |base| base.compressed_bytes);
+        let coming_bytes = self.growth.map_or(0, |growth| growth.coming_bytes);
+        let needed_bytes = MIN_FREE_BYTES + 2 * newest_base_bytes + coming_bytes;
         let mut problems = self.failures.clone();
+        if let Some(free) = self.free_bytes.filter(|free| *free < needed_bytes) {
+            let growth = self.growth.map_or_else(String::new, |growth| {
+                format!(", and a day adds {}", format_size(growth.daily_bytes))
+            });
+            let message = format!(
+                "the volume of the archive is nearly full: it has {} free{growth}. Expand it, or keep fewer backups",
+                format_size(free)
+            );
+            problems.insert(Reason::ArchiveNearlyFull, message);
+        }
         for (reason, applies, message) in [
             (
                 Reason::AwaitingBase,
@@ -129,12 +150,6 @@ impl State {
                 Reason::ArchiveLagging,
                 self.caught_up_at.elapsed() > MAX_LAG,
                 "the archive is more than a minute behind the cluster: check the speed of the store",
-            ),
-            (
-                Reason::ArchiveNearlyFull,
-                self.free_bytes
-                    .is_some_and(|free| free < MIN_FREE_BYTES + 2 * newest_base_bytes),
-                "the volume of the archive is nearly full: expand it, or keep fewer backups",
             ),
         ] {
             if applies {
@@ -152,6 +167,11 @@ impl State {
             // Report no end without a start, and never an end before the start.
             recoverable_to: from.and(to.max(from)),
             lag_seconds: self.caught_up_at.elapsed().as_secs(),
+            restore_seconds: self
+                .newest_restore
+                .map(|restore| restore.time().as_secs() + 1),
+            archive_bytes: self.archive_bytes,
+            daily_bytes: self.growth.map(|growth| growth.daily_bytes),
             problems: problems
                 .map(|(reason, message)| Problem {
                     reason: reason.name().to_owned(),
@@ -210,12 +230,26 @@ impl State {
             "Periods of the history that cannot be restored.",
             self.current_gap_count as f64,
         );
-        if let Some(free) = self.free_bytes {
-            text.gauge(
+        for (name, help, value) in [
+            (
                 "cairn_backup_archive_free_bytes",
                 "Free space on the volume of the archive.",
-                free as f64,
-            );
+                self.free_bytes,
+            ),
+            (
+                "cairn_backup_archive_daily_bytes",
+                "What a day adds to the archive, before old backups are deleted.",
+                report.daily_bytes,
+            ),
+            (
+                "cairn_backup_restore_seconds",
+                "How long a restore of the newest moment would take.",
+                report.restore_seconds,
+            ),
+        ] {
+            if let Some(value) = value {
+                text.gauge(name, help, value as f64);
+            }
         }
 
         text.counter(
@@ -260,6 +294,16 @@ mod tests {
         // With a restorable moment and just enough free space, there is no problem.
         status.lock().report.recoverable_from = Some(1);
         status.lock().free_bytes = Some(MIN_FREE_BYTES);
+        assert_eq!(reasons(), []);
+
+        // The same space is too little for an archive that will outgrow it.
+        let growth = |coming_bytes| Growth {
+            daily_bytes: 1 << 30,
+            coming_bytes,
+        };
+        status.lock().growth = Some(growth(1));
+        assert_eq!(reasons(), [Reason::ArchiveNearlyFull]);
+        status.lock().growth = Some(growth(0));
         assert_eq!(reasons(), []);
 
         // Three problems arise at once: a lag, too little space and a failing store.

@@ -12,7 +12,13 @@ use tokio::{
     time::sleep,
 };
 
-use super::{base, follow::ArchivePosition, now, status::Status};
+use super::{
+    base,
+    follow::ArchivePosition,
+    forecast::{Growth, NewestRestore},
+    now,
+    status::Status,
+};
 
 /// How often the archive is checked for changes. Large archives skip checks, to average one request per interval.
 const CHECK_EVERY: Duration = Duration::from_secs(10);
@@ -61,6 +67,8 @@ pub(super) struct ArchiveMonitor {
     pub damage_found: Notify,
     status: Status,
     retention: Retention,
+    /// The usual time between two bases.
+    base_interval: Duration,
     /// Locked during a survey, so that an older listing never replaces a newer one in the status.
     last_survey: Mutex<Option<LastSurvey>>,
 }
@@ -71,6 +79,7 @@ impl ArchiveMonitor {
         archive_end: watch::Receiver<ArchivePosition>,
         status: Status,
         retention: Retention,
+        base_interval: Duration,
     ) -> Self {
         Self {
             archive,
@@ -78,6 +87,7 @@ impl ArchiveMonitor {
             damage_found: Notify::new(),
             status,
             retention,
+            base_interval,
             last_survey: Mutex::default(),
         }
     }
@@ -327,10 +337,16 @@ impl ArchiveMonitor {
             })
             .collect();
         all_bases.sort_by_key(|base| Reverse(base.taken));
-        let sizes = all_bases
-            .iter()
-            .map(|base| base.compressed_bytes)
-            .chain(survey.listings.iter().map(|listing| listing.log_bytes));
+        let sizes = all_bases.iter().map(|base| base.compressed_bytes).chain(
+            survey
+                .listings
+                .iter()
+                .map(|listing| listing.log_bytes_after(0)),
+        );
+
+        let newest_restore = NewestRestore::of(&survey.intact).filter(|_| survey.is_complete);
+        let kept = Some(self.retention.within).filter(|_| self.retention != Retention::default());
+        let growth = Growth::of(listing, kept, self.base_interval, listed_at);
 
         let mut state = self.status.lock();
         // If the journal archiver has met a gap or switched history since the listing, the listing is out of date. The
@@ -348,6 +364,8 @@ impl ArchiveMonitor {
         }
 
         state.archive_bytes = sizes.sum();
+        state.newest_restore = newest_restore;
+        state.growth = growth;
         state.current_gap_count = gaps.len();
         all_bases.truncate(MAX_REPORTED_BASES);
         let report = &mut state.report;

@@ -1,9 +1,11 @@
 //! Verifies backups by test restores: an earlier base snapshot and the log after it must produce the state of a later
 //! one. The live cluster cannot serve as the reference, because it compacts the revisions that would be compared.
 
+use std::time::Duration;
+
 use anyhow::ensure;
 use archive::{
-    Archive, Base, Cause, Coverage, DamageMark, Gap, Listing, Verification,
+    Archive, Base, Cause, Coverage, DamageMark, Gap, Listing, RestoreSpeed, Verification,
     plan::{self, Plan, Stop},
 };
 use aws_lc_rs::digest;
@@ -260,8 +262,16 @@ pub(super) async fn verify_base(
     }
 
     // Each state is dropped after its checksums are computed, so the scratch folder needs space for only one.
-    let restore_and_hash = async |plan| {
-        let state = replay(archive, &RestoreSource::new(listing, plan), scratch, None).await?;
+    let mut speed = None;
+    let mut restore_and_hash = async |plan| {
+        let source = RestoreSource::new(listing, plan);
+        let state = replay(archive, &source, scratch, None).await?;
+        let measured = measure_speed(listing, &source, &state);
+        // The first speed is that of the newer base, and only the second has a log.
+        speed = Some(RestoreSpeed {
+            log_bytes_per_second: measured.log_bytes_per_second,
+            ..speed.unwrap_or(measured)
+        });
         with_progress(
             || "computing checksums".to_owned(),
             spawn_blocking(move || checksums(&state)),
@@ -306,8 +316,20 @@ pub(super) async fn verify_base(
         from_index,
         differs: problem.is_some() && damaged.is_empty(),
         problem,
+        speed,
     };
     Ok((verification, damaged))
+}
+
+fn measure_speed(listing: &Listing, source: &RestoreSource, state: &ReplayedState) -> RestoreSpeed {
+    let per_second = |bytes: u64, time: Duration| (bytes as f64 / time.as_secs_f64()) as u64;
+    let log_bytes = source.objects.last().map(|last| {
+        listing.log_bytes_after(source.base.name.index) - listing.log_bytes_after(last.last.index)
+    });
+    RestoreSpeed {
+        base_bytes_per_second: per_second(source.base.manifest.bytes, state.base_time),
+        log_bytes_per_second: log_bytes.map(|bytes| per_second(bytes, state.log_time)),
+    }
 }
 
 fn is_damage(error: &anyhow::Error) -> bool {

@@ -218,6 +218,22 @@ pub trait Engine: Read + Send + Sync + 'static {
     /// Returns false, and changes nothing, if the engine cannot promise that.
     fn write_part(&self, part: &Arc<WriteBatch>) -> Result<bool, EngineError>;
 
+    /// For an import: adds rows to family `key` that ascend, and follow all of its rows. They are in no batch, so a crash
+    /// may leave any of them. Reads of the engine see them at once. Snapshots see them after [`Engine::finish_appends`]
+    /// and the next flush.
+    fn append_versions(&self, rows: Vec<(Bytes, Bytes)>) -> Result<(), EngineError> {
+        let mut batch = WriteBatch::default();
+        for (key, value) in rows {
+            batch.put(Family::Key, key, value);
+        }
+        self.write(batch)
+    }
+
+    /// Ensures that a crash that leaves a later batch also leaves all appended rows.
+    fn finish_appends(&self) -> Result<(), EngineError> {
+        Ok(())
+    }
+
     /// Makes what was written so far durable, all families together. With `wait` it returns when
     /// that is done, without it at once.
     fn flush_all(&self, wait: bool) -> Result<(), EngineError>;

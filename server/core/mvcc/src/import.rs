@@ -2,10 +2,13 @@
 //! rest is derived: families `cur`, `hist`, `count` and `leasekey`, the index of changes, and the counters.
 //!
 //! The rows of `key` arrive in revision order, so user keys arrive in any order. The newest version of each is looked
-//! up in the engine itself, a batch at a time. Memory is bounded by one batch, and by the row keys of family `count`.
+//! up in the engine itself, a batch at a time. Memory is bounded by one batch, the lengths of recent values, and the row
+//! keys of family `count`.
 //!
 //! The counters are written with the last batch, and [`crate::Store::open`] rejects rows without counters. So a partial
 //! import is never mistaken for a store.
+
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use proto::mvccpb::KeyValue;
@@ -28,6 +31,8 @@ use crate::{
 const BATCH_ROWS: usize = 8192;
 /// Maximum bytes of keys and values in one batch.
 const BATCH_BYTES: usize = 8 << 20;
+/// The lengths of this many long values are kept, in 12 MiB. Reading one from family `key` waits for all appended rows.
+const KEPT_LENGTHS: usize = if cfg!(test) { 4 } else { 1 << 19 };
 
 /// An import in progress. If it is dropped before [`Import::finish`], the engine must be discarded.
 pub struct Import<'a, E: Engine> {
@@ -46,6 +51,8 @@ pub struct Import<'a, E: Engine> {
     /// The pending rows of all buckets but `key` and `meta`.
     other_rows: WriteBatch,
     versions: Vec<Version>,
+    /// The revision and length of the last values that family `cur` does not hold.
+    long_values: VecDeque<(Revision, usize)>,
     /// The bytes of all pending rows.
     pending_bytes: usize,
     /// Maximum number of rows in one batch. Tests lower it.
@@ -85,6 +92,7 @@ impl<'a, E: Engine> Import<'a, E> {
             last_revision: None,
             other_rows: WriteBatch::default(),
             versions: Vec::new(),
+            long_values: VecDeque::new(),
             pending_bytes: 0,
             batch_rows: BATCH_ROWS,
         };
@@ -192,6 +200,7 @@ impl<'a, E: Engine> Import<'a, E> {
     pub fn finish(mut self) -> Result<(), Error> {
         self.write_pending()?;
         self.write_counts()?;
+        self.engine.finish_appends()?;
         let mut batch = WriteBatch::default();
         self.change_index.save_tail(&mut batch);
         for (key, value) in self.meta {
@@ -219,7 +228,7 @@ impl<'a, E: Engine> Import<'a, E> {
         }
 
         let mut derived = DerivedRows {
-            newest: read_newest_versions(self.engine, &versions)?,
+            newest: self.read_newest_versions(&versions)?,
             leases: existing_leases(self.engine, &versions)?,
             ..DerivedRows::default()
         };
@@ -228,13 +237,39 @@ impl<'a, E: Engine> Import<'a, E> {
             self.derive(&mut derived, &mut batch, version)?;
         }
 
-        for version in versions {
-            batch.put(Family::Key, version.encoded_key, version.value);
-        }
         derived.write(&mut batch);
         self.engine.write(batch)?;
+
+        let mut key_rows = Vec::with_capacity(versions.len());
+        for version in versions {
+            if version.value.len() > rows::MAX_INLINE_BYTES {
+                if self.long_values.len() == KEPT_LENGTHS {
+                    self.long_values.pop_front();
+                }
+                (self.long_values).push_back((version.row_key.revision, version.value.len()));
+            }
+            key_rows.push((version.encoded_key, version.value));
+        }
+        self.engine.append_versions(key_rows)?;
         failpoint::IMPORT_AFTER_BATCH.hit();
         Ok(())
+    }
+
+    /// For each key of a batch, its newest version before the batch.
+    fn read_newest_versions(
+        &self,
+        versions: &[Version],
+    ) -> Result<FxHashMap<Bytes, Option<VersionInfo>>, Error> {
+        let keys: FxHashSet<&Bytes> = versions.iter().map(|version| &version.kv.key).collect();
+        let mut keys: Vec<&Bytes> = keys.into_iter().collect();
+        keys.sort_unstable();
+        let sought: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
+        let length_of = |revision| {
+            let position = (self.long_values).binary_search_by_key(&revision, |(at, _)| *at);
+            Some(self.long_values[position.ok()?].1)
+        };
+        let found = VersionInfo::read_all_knowing(self.engine, &sought, length_of)?;
+        Ok(keys.into_iter().cloned().zip(found).collect())
     }
 
     /// Checks a version, and adds its rows of the families `hist`, `leasekey` and `cur` to `derived`. Those of the
@@ -423,19 +458,6 @@ impl DerivedRows {
             }
         }
     }
-}
-
-/// For each key of a batch, its newest version before the batch.
-fn read_newest_versions<R: Read>(
-    rows: &R,
-    versions: &[Version],
-) -> Result<FxHashMap<Bytes, Option<VersionInfo>>, Error> {
-    let keys: FxHashSet<&Bytes> = versions.iter().map(|version| &version.kv.key).collect();
-    let mut keys: Vec<&Bytes> = keys.into_iter().collect();
-    keys.sort_unstable();
-    let sought: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
-    let found = VersionInfo::read_all(rows, &sought)?;
-    Ok(keys.into_iter().cloned().zip(found).collect())
 }
 
 /// The leases that a batch refers to and that exist.

@@ -63,6 +63,15 @@ impl VersionInfo {
 
     /// Reads the newest version of each key; `None` for a key that does not exist.
     pub fn read_all<R: Read>(rows: &R, keys: &[&[u8]]) -> Result<Vec<Option<Self>>, Error> {
+        Self::read_all_knowing(rows, keys, |_| None)
+    }
+
+    /// Like [`VersionInfo::read_all`], without reading a long value for which `length_of` has the length.
+    pub fn read_all_knowing<R: Read>(
+        rows: &R,
+        keys: &[&[u8]],
+        length_of: impl Fn(Revision) -> Option<usize>,
+    ) -> Result<Vec<Option<Self>>, Error> {
         let mut versions = Vec::with_capacity(keys.len());
         // Only family `key` has the length of a long value, so note each one's index and revision for a second read.
         let mut unread_lengths = Vec::new();
@@ -70,10 +79,12 @@ impl VersionInfo {
             for row in rows.multi_get(Family::Current, keys)? {
                 let current = row.map(rows::decode_current).transpose()?;
                 versions.push(current.map(|current| {
-                    if current.inline_kv.is_none() {
+                    let length = current.inline_kv.as_ref().map(|encoded| encoded.len());
+                    let length = length.or_else(|| length_of(current.revision));
+                    if length.is_none() {
                         unread_lengths.push((versions.len(), current.revision));
                     }
-                    let length = current.inline_kv.map_or(0, |encoded| encoded.len());
+                    let length = length.unwrap_or_default();
                     Self::of(current.revision, &KeyValueRef::of(&current.kv), length)
                 }));
             }

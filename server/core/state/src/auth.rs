@@ -10,6 +10,7 @@ mod permissions;
 mod requests;
 mod tokens;
 mod tree;
+mod withdrawn;
 
 use std::{
     collections::{BTreeMap, HashMap},

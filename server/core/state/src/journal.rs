@@ -73,13 +73,35 @@ pub fn without_members(entry: Entry) -> Entry {
         true
     };
     if concerns_members {
-        Entry {
-            r#type: Some(EntryType::EntryNormal as i32),
-            data: Some(Bytes::new()),
-            ..entry
-        }
+        emptied(entry)
     } else {
         entry
+    }
+}
+
+/// Prepares an entry for a state without keys and leases: a request about those becomes an empty entry with the same
+/// index. No other request depends on them.
+pub fn without_keys(entry: Entry) -> Entry {
+    let request = request::decode(entry.data.clone().unwrap_or_default());
+    let concerns_keys = is_normal(&entry)
+        && request.is_ok_and(|request| {
+            request.put.is_some()
+                || request.range.is_some()
+                || request.delete_range.is_some()
+                || request.txn.is_some()
+                || request.compaction.is_some()
+                || request.lease_grant.is_some()
+                || request.lease_revoke.is_some()
+                || request.lease_checkpoint.is_some()
+        });
+    if concerns_keys { emptied(entry) } else { entry }
+}
+
+fn emptied(entry: Entry) -> Entry {
+    Entry {
+        r#type: Some(EntryType::EntryNormal as i32),
+        data: Some(Bytes::new()),
+        ..entry
     }
 }
 

@@ -61,7 +61,7 @@ pub use mvcc::is_read_only;
 pub use new_cluster::{NewCluster, RestorePass};
 pub use older_release::ForRelease;
 pub use persisted::{Persisted, applied_of, cluster_version_of, persisted};
-pub use recovery::continue_alone;
+pub use recovery::{begin_cluster, continue_alone};
 pub use replica::{Leases, Replica};
 pub use request::count_operations;
 pub use revoked::Revoked;

@@ -1,4 +1,4 @@
-//! The state with which one member continues alone after a lost quorum.
+//! The state with which one member continues alone: after a lost quorum, or as a restored cluster.
 
 use std::sync::Arc;
 
@@ -10,6 +10,7 @@ use crate::{
     machine::{CONF_STATE_KEY, CONSISTENT_INDEX_KEY, TERM_KEY, load_published},
     members::{REMOVED, conf_state_json, member_key},
     site::HISTORIES_KEY,
+    takeover::set_term_and_members,
 };
 
 /// Durably makes `own` the only member of the state in `engine`, also if it was removed. As in a restore, the revision
@@ -62,4 +63,28 @@ pub fn continue_alone<E: Engine>(
 
     let wait = true;
     Ok(store.engine().flush_all(wait).map_err(mvcc::Error::from)?)
+}
+
+/// Makes the state in `engine` the first one of a new cluster, at the log position `applied`. Its revision rises by
+/// `bump`, and the history before it is compacted. Returns that revision. No `Machine` may be open on the engine.
+///
+/// # Errors
+/// The engine fails, or a row is damaged. The engine must then be discarded.
+pub fn begin_cluster<E: Engine>(
+    engine: Arc<E>,
+    members: &Members,
+    applied: Applied,
+    bump: u64,
+) -> Result<i64, Fatal> {
+    set_term_and_members(Arc::clone(&engine), applied.term, members)?;
+    let mut store = Store::open(engine)?;
+    let revision = store.view().revision().saturating_add_unsigned(bump);
+    let mut writer = store.begin();
+    let index = applied.index.to_be_bytes();
+    writer.put_row(Family::Meta, CONSISTENT_INDEX_KEY, &index)?;
+    writer.skip_to(revision, format!("cairn/restore/{revision}").into())?;
+    writer.commit()?;
+    // The quota counts the largest size so far, which is the old cluster's.
+    store.record_defragmentation()?;
+    Ok(revision)
 }

@@ -52,6 +52,11 @@ impl Engines {
         }
     }
 
+    /// The engines of the member whose data is in the folder `member`.
+    pub fn of_member(member: &Path) -> Self {
+        Self::new(member.join(crate::paths::ENGINE_FOLDER))
+    }
+
     /// Sets the size of the block cache.
     pub fn with_cache(mut self, bytes: usize) -> Self {
         self.options.cache_bytes = bytes;
@@ -115,9 +120,9 @@ impl Engines {
     fn build_from(&self, index: u64, source: &Source) -> anyhow::Result<RocksEngine> {
         let options = &self.options;
         Ok(match &source.content {
-            Content::Database(database) => {
+            Content::Database(buckets) => {
                 let engine = RocksEngine::build(&self.folder, index, options)?;
-                state::import(&engine, &Buckets(database))
+                state::import(&engine, buckets)
                     .with_context(|| format!("could not take over {}", source.path.display()))?;
                 engine
             }
@@ -126,6 +131,17 @@ impl Engines {
                 reset_free_space(engine)?
             }
         })
+    }
+
+    /// Makes the files of an engine in another folder the current engine, for the state at entry `index`. On one file
+    /// system nothing is copied.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn adopt(&self, other: &RocksEngine, index: u64) -> anyhow::Result<()> {
+        let checkpoint = other.checkpoint()?;
+        let engine = RocksEngine::adopt(&self.folder, index, checkpoint.folder(), &self.options)?;
+        Ok(engine.make_current()?)
     }
 
     /// Deletes the current engine to free its space, and then imports. The current engine must be closed, and no later
@@ -163,7 +179,7 @@ pub struct Source {
 
 enum Content {
     /// A database in etcd's format.
-    Database(Database<File>),
+    Database(Buckets),
     /// A folder with the files of another engine.
     Files,
 }
@@ -174,19 +190,31 @@ impl Source {
     /// # Errors
     /// The data is damaged, or the file is not etcd's.
     pub fn open(path: &Path) -> anyhow::Result<Self> {
-        let (content, applied) = if path.is_dir() {
-            let applied = engine_files::verify(path).with_context(|| damage_error(path))?;
-            (Content::Files, applied)
-        } else {
+        if !path.is_dir() {
             let database = open_database(path)?;
             verify_checksum_or_pages(&database, path)?;
-            let applied = require_applied(&database)?;
-            (Content::Database(database), applied)
-        };
+            return Self::of_database(database, path, true);
+        }
         Ok(Self {
-            content,
+            content: Content::Files,
             path: path.to_owned(),
-            applied,
+            applied: engine_files::verify(path).with_context(|| damage_error(path))?,
+        })
+    }
+
+    /// Opens a database whose checksum the caller has verified. Without `has_keys`, its keys and leases are left out.
+    ///
+    /// # Errors
+    /// The file is not etcd's.
+    pub fn open_verified(path: &Path, has_keys: bool) -> anyhow::Result<Self> {
+        Self::of_database(open_database(path)?, path, has_keys)
+    }
+
+    fn of_database(database: Database<File>, path: &Path, has_keys: bool) -> anyhow::Result<Self> {
+        Ok(Self {
+            applied: require_applied(&database)?,
+            content: Content::Database(Buckets { database, has_keys }),
+            path: path.to_owned(),
         })
     }
 
@@ -226,20 +254,25 @@ fn check_last_index(applied: Applied, index: u64) -> anyhow::Result<()> {
 }
 
 /// etcd's database as a source of rows.
-struct Buckets<'a>(&'a Database<File>);
+struct Buckets {
+    database: Database<File>,
+    has_keys: bool,
+}
 
-impl BucketSource for Buckets<'_> {
+impl BucketSource for Buckets {
     type Error = bolt::Error;
 
     fn buckets(&self) -> Result<Vec<Vec<u8>>, bolt::Error> {
-        self.0.buckets()
+        self.database.buckets()
     }
 
     fn rows(
         &self,
         bucket: &[u8],
     ) -> Result<impl Iterator<Item = BucketRow<bolt::Error>>, bolt::Error> {
-        self.0.rows(bucket)
+        let is_left_out = !self.has_keys && matches!(bucket, b"key" | b"lease");
+        let count = if is_left_out { 0 } else { usize::MAX };
+        Ok(self.database.rows(bucket)?.take(count))
     }
 }
 

@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use config::Config;
 use wal::{Metadata, OsVfs, Vfs};
 
@@ -16,7 +16,7 @@ const MEMBER_FOLDER: &str = "member";
 /// The folder of the WAL.
 pub const LOG: &str = "wal";
 /// The folder of the storage engines.
-const ENGINE_FOLDER: &str = "engine";
+pub(crate) const ENGINE_FOLDER: &str = "engine";
 /// The folder for etcd's database and for received snapshots.
 const SNAPSHOTS_FOLDER: &str = "snap";
 /// etcd's database.
@@ -85,9 +85,16 @@ impl DataPaths {
 /// Whether the data directory holds a member's data, that is, a WAL.
 ///
 /// # Errors
-/// The folder is unreadable. It must not be mistaken for an empty one.
+/// The folder is unreadable, or holds an unfinished restore. It must not be mistaken for an empty one.
 pub fn has_data(config: &Config) -> anyhow::Result<bool> {
-    has_log(&OsVfs::new(), &log_folder(config))
+    let has_data = has_log(&OsVfs::new(), &log_folder(config))?;
+    let staged = config.data_dir.join(snapshot::STAGING_DIR);
+    ensure!(
+        has_data || !staged.exists(),
+        "a restore to this data directory has not finished: run it again, or delete {} to start without its data",
+        staged.display()
+    );
+    Ok(has_data)
 }
 
 /// The size of a WAL segment.

@@ -23,7 +23,8 @@
 //! Start reading in `rocks.rs`. `queue.rs` follows a batch into RocksDB, and `backlog.rs` slows writes down.
 //! `layout.rs` manages the folder, `manifest.rs` repairs it after a power cut, `files.rs` makes the checkpoints that
 //! move an engine to another member, and `trash.rs` deletes files. `gaps.rs` keeps deleted rows from slowing scans
-//! down, `parts.rs` writes a batch that is larger than the memory, and `full_disk.rs` waits for space.
+//! down, `parts.rs` writes a batch that is larger than the memory, `runs.rs` writes the files of an import, and
+//! `full_disk.rs` waits for space.
 //! The test in `cost.rs` checks how much work each kind of request causes.
 
 mod backlog;
@@ -41,6 +42,7 @@ mod options;
 mod parts;
 mod queue;
 mod rocks;
+mod runs;
 mod snapshot;
 mod trash;
 mod worker;

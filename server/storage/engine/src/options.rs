@@ -169,6 +169,11 @@ pub(crate) fn database_options(
     (db_options, families)
 }
 
+/// The options for a table file of a family that is written outside of the database.
+pub(crate) fn table_file_options(family: Family, options: &Options) -> rocksdb::Options {
+    family_options(family, options, &Cache::new_lru_cache(0))
+}
+
 /// The number of files in level 0 at which a family is merged.
 pub(crate) fn files_per_merge(family: Family) -> i32 {
     match family {

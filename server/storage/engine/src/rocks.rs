@@ -13,6 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use mvcc::{Cursor, Engine, EngineError, Family, Fault, Read, WriteBatch};
+use parking_lot::Mutex;
 use rocksdb::{
     AsRawPtr, BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, ErrorKind, FlushOptions,
     ReadOptions, ReadTier,
@@ -29,6 +30,7 @@ use crate::{
     options::{Options, database_options},
     parts::Parts,
     queue::Queue,
+    runs::Runs,
     snapshot::{RocksSnapshot, get, multi_get, scan},
     trash,
     worker::Worker,
@@ -64,6 +66,7 @@ pub struct RocksEngine {
     flusher: Worker,
     /// Merges the tombstones and old rows of family `cur` away.
     merger: Worker,
+    runs: Mutex<Runs>,
     pub(crate) queue: Arc<Queue>,
     pub(crate) parts: Parts,
     /// The total time spent writing batches, in nanoseconds.
@@ -113,7 +116,7 @@ impl Drop for Location {
 }
 
 impl RocksEngine {
-    fn new(db: DB, location: Location) -> Self {
+    fn new(db: DB, location: Location, options: &Options) -> Self {
         let queue = Arc::new(Queue::new(Arc::new(Database {
             db,
             gaps: Default::default(),
@@ -130,6 +133,7 @@ impl RocksEngine {
                 let merged = merge(&to_merge, &[Family::Current]);
                 to_merge.patience.tolerate(merged).map(drop)
             }),
+            runs: Mutex::new(Runs::new(options)),
             queue,
             parts: Parts::default(),
             write_nanos: AtomicU64::new(0),
@@ -212,7 +216,7 @@ impl RocksEngine {
             DB::open_cf_descriptors_read_only(&db_options, &path, families, error_if_log_exists)
                 .map_err(open_error(&path))?;
         let location = Location::ReadOnly(path, lock_file);
-        Ok(Self::new(db, location))
+        Ok(Self::new(db, location, options))
     }
 
     /// Reads every row of the database, so that RocksDB verifies the checksum of every data block. Returns the number
@@ -225,7 +229,7 @@ impl RocksEngine {
         for family in Family::ALL {
             let mut options = ReadOptions::default();
             options.fill_cache(false);
-            let mut cursor = scan(self.drained_db()?, options, family, b"", None)?;
+            let mut cursor = scan(self.drained_db(family)?, options, family, b"", None)?;
             while cursor.is_valid() {
                 rows += 1;
                 cursor.next()?;
@@ -239,7 +243,7 @@ impl RocksEngine {
             .map_err(layout::io_error("repair the manifest in", &path))?;
         let db = open(&path, options).map_err(open_error(&path))?;
         let location = Location::Writable(path);
-        Ok(Self::new(db, location))
+        Ok(Self::new(db, location, options))
     }
 
     pub(crate) fn database(&self) -> &Database {
@@ -250,8 +254,11 @@ impl RocksEngine {
         &self.database().db
     }
 
-    /// RocksDB with all batches that were written so far.
-    fn drained_db(&self) -> Result<&DB, EngineError> {
+    /// RocksDB with all rows of a family that were written so far.
+    fn drained_db(&self, family: Family) -> Result<&DB, EngineError> {
+        if family == Family::Key {
+            self.finish_appends()?;
+        }
         self.drain().map(|()| self.db())
     }
 
@@ -487,11 +494,21 @@ impl Drop for RocksEngine {
 /// Reads of the engine first drain the queue into RocksDB, which may block. Reads of a snapshot never do.
 impl Read for RocksEngine {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        get(self.drained_db()?, family, key, &ReadOptions::default())
+        get(
+            self.drained_db(family)?,
+            family,
+            key,
+            &ReadOptions::default(),
+        )
     }
 
     fn multi_get(&self, family: Family, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
-        multi_get(self.drained_db()?, family, keys, &ReadOptions::default())
+        multi_get(
+            self.drained_db(family)?,
+            family,
+            keys,
+            &ReadOptions::default(),
+        )
     }
 
     fn scan<'a>(
@@ -501,7 +518,7 @@ impl Read for RocksEngine {
         upper: Option<&[u8]>,
     ) -> Result<Box<dyn Cursor + 'a>, EngineError> {
         let options = ReadOptions::default();
-        scan(self.drained_db()?, options, family, lower, upper)
+        scan(self.drained_db(family)?, options, family, lower, upper)
     }
 }
 
@@ -523,6 +540,14 @@ impl Engine for RocksEngine {
             self.push(Arc::clone(part))?;
         }
         Ok(is_possible)
+    }
+
+    fn append_versions(&self, rows: Vec<(Bytes, Bytes)>) -> Result<(), EngineError> {
+        self.runs.lock().append(self.db(), rows)
+    }
+
+    fn finish_appends(&self) -> Result<(), EngineError> {
+        self.runs.lock().finish(self.db())
     }
 
     fn flush_all(&self, wait: bool) -> Result<(), EngineError> {

@@ -28,7 +28,7 @@ pub use snapshot::{Snapshot, has_intact_sum};
 use state::{Applied, Member, Members, NewCluster, ids};
 pub use status::Status;
 use target::StagingDir;
-pub use target::{read_snap, write_log, write_snap};
+pub use target::{STAGING_DIR, read_snap, write_log, write_snap};
 use wal::Metadata;
 
 /// The raft term at which a restored cluster begins.
@@ -120,6 +120,35 @@ pub fn restore_rows<R: Rows>(
     revisions: &Revisions,
     target: &Target,
 ) -> Result<Restored, Error> {
+    stage(cluster, revisions, target, |staging, new_cluster| {
+        staging.write_database(rows, new_cluster)
+    })
+}
+
+/// Like [`restore_rows`], for a state that only Cairn can start on. `write_state` durably puts the state of the new
+/// cluster into the member's folder, and returns its revision.
+///
+/// # Errors
+/// The same as for [`restore`].
+pub fn restore_with(
+    cluster: &InitialCluster,
+    revisions: &Revisions,
+    target: &Target,
+    write_state: impl FnOnce(&Path, &NewCluster) -> std::io::Result<i64>,
+) -> Result<Restored, Error> {
+    stage(cluster, revisions, target, |staging, new_cluster| {
+        staging.check_free_space(0)?;
+        let folder = staging.member_dir();
+        write_state(folder, new_cluster).map_err(Error::disk("write to", folder))
+    })
+}
+
+fn stage(
+    cluster: &InitialCluster,
+    revisions: &Revisions,
+    target: &Target,
+    write_state: impl FnOnce(&StagingDir<'_>, &NewCluster) -> Result<i64, Error>,
+) -> Result<Restored, Error> {
     let (metadata, members) = cluster.validate_and_derive_ids()?;
     target.check()?;
     let new_cluster = NewCluster {
@@ -133,7 +162,8 @@ pub fn restore_rows<R: Rows>(
         mark_compacted: revisions.mark_compacted,
     };
 
-    let revision = StagingDir::begin(target)?.write_and_install(rows, &new_cluster, metadata)?;
+    let staging = StagingDir::begin(target)?;
+    let revision = staging.write_and_install(write_state, &new_cluster, metadata)?;
     Ok(Restored {
         member_id: metadata.node_id,
         cluster_id: metadata.cluster_id,

@@ -23,12 +23,14 @@ use crate::{
 
 /// Where etcd and Cairn look for data, below the data directory.
 const MEMBER_DIR: &str = "member";
-/// The name of that folder until it is complete. Servers ignore it.
-const STAGING_DIR: &str = "member.restoring";
+/// The name of that folder until it is complete.
+pub const STAGING_DIR: &str = "member.restoring";
 /// A new file system has this folder at its root, and still counts as empty.
 const LOST_FOUND: &str = "lost+found";
 /// The folder of the write-ahead log, usually below [`MEMBER_DIR`].
 const WAL_DIR: &str = "wal";
+/// The folder of the database and of the `.snap` file, below [`MEMBER_DIR`].
+const SNAP_DIR: &str = "snap";
 /// The suffix of a log outside the data directory, until it is complete.
 const WAL_STAGING_SUFFIX: &str = ".restoring";
 /// A restored log has a single segment, whose file name begins with this sequence number.
@@ -217,14 +219,19 @@ impl<'a> StagingDir<'a> {
         })
     }
 
-    /// Writes the database, the `.snap` file and the WAL, then renames them into place. Returns the newest revision.
-    pub fn write_and_install<R: Rows>(
+    /// The temporary name of the member's folder.
+    pub fn member_dir(&self) -> &Path {
+        &self.staged_member_dir
+    }
+
+    /// Writes the state, the `.snap` file and the WAL, then renames them into place. Returns the newest revision.
+    pub fn write_and_install(
         mut self,
-        rows: &R,
+        write_state: impl FnOnce(&Self, &NewCluster) -> Result<i64, Error>,
         new_cluster: &NewCluster,
         metadata: Metadata,
     ) -> Result<i64, Error> {
-        let snap_dir = self.staged_member_dir.join("snap");
+        let snap_dir = self.staged_member_dir.join(SNAP_DIR);
         let create_dir = |folder: &Path| {
             self.vfs
                 .create_dir(folder)
@@ -235,7 +242,7 @@ impl<'a> StagingDir<'a> {
             create_dir(parent)?;
         }
 
-        let revision = self.write_database(rows, new_cluster, &snap_dir.join("db"))?;
+        let revision = write_state(&self, new_cluster)?;
         failpoint::RESTORE_AFTER_DATABASE.hit();
 
         let snapshot = state::bootstrap_snapshot(&new_cluster.members, new_cluster.applied);
@@ -270,12 +277,12 @@ impl<'a> StagingDir<'a> {
     }
 
     /// Writes the database in two passes, one to plan its layout and one to fill it. Returns the newest revision.
-    fn write_database<R: Rows>(
+    pub fn write_database<R: Rows>(
         &self,
         rows: &R,
         new_cluster: &NewCluster,
-        path: &Path,
     ) -> Result<i64, Error> {
+        let path = &self.staged_member_dir.join(SNAP_DIR).join("db");
         let failed = |source| Error::disk("write", path)(source);
         let mut planner = DatabasePlanner::begin();
         copy_rows(rows, new_cluster, &mut planner, path)?;
@@ -291,7 +298,7 @@ impl<'a> StagingDir<'a> {
     }
 
     /// Checks that the database and the log will fit, before anything fills the disk.
-    fn check_free_space(&self, database_bytes: u64) -> Result<(), Error> {
+    pub fn check_free_space(&self, database_bytes: u64) -> Result<(), Error> {
         let free_in = |folder: &Path| {
             self.vfs
                 .free_bytes(folder)

@@ -1,4 +1,4 @@
-//! Reads text, times, durations and sizes as people write them, and as Cairn prints them.
+//! Reads text, times, schedules, durations and sizes as people write them, and as Cairn prints them.
 //!
 //! Owns: the encoding of their files, their syntax in flags, files and forms, and the hint at a space that only looks
 //! like one.
@@ -7,10 +7,14 @@
 //!
 //! Start reading at [`parse_time`].
 
+mod schedule;
+
 use std::{borrow::Cow, io, time::Duration};
 
 use bytesize::ByteSize;
 use jiff::{Span, SpanRelativeTo, Timestamp};
+
+pub use self::schedule::Schedule;
 
 /// Decodes a file that a person has saved: UTF-8, or what its byte order mark says, as Windows' programs write one.
 ///

@@ -81,7 +81,7 @@ async fn search(report: &mut Report, kind: Kind, setup: Setup) -> (Bounds, f64) 
     let (mut bounds, mut written_gib) = (Bounds::default(), f64::NAN);
     let mut next = Some(setup.nodes);
     while let Some(nodes) = next {
-        let store = LoadedStore::fill(kind, Setup { nodes, ..setup }).await;
+        let mut store = LoadedStore::fill(kind, Setup { nodes, ..setup }).await;
         let figures = store.run().await;
         figures.print(report, kind, nodes);
 

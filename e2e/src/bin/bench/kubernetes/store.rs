@@ -35,7 +35,8 @@ pub struct LoadedStore {
     generator: Kubeload,
     pub cluster: Cluster,
     sync_delay: Duration,
-    _pki: TempDir,
+    /// The folder with `ca.crt`, `tls.crt` and `tls.key` of the clients.
+    pub pki: TempDir,
 }
 
 impl LoadedStore {
@@ -72,12 +73,12 @@ impl LoadedStore {
             generator,
             cluster,
             sync_delay: setup.sync_delay,
-            _pki: pki,
+            pki,
         }
     }
 
     /// Runs the load, and waits for the work that it leaves.
-    pub async fn run(mut self) -> Figures {
+    pub async fn run(&mut self) -> Figures {
         let (cluster, generator) = (&self.cluster, &mut self.generator);
         let written_before = written_gib(cluster.folder());
         let cpu_before = cluster.cpu_seconds();

@@ -12,7 +12,7 @@ use crds::{
 use kube::ResourceExt;
 
 use crate::{
-    archive::{Location, Origin},
+    archive::{Location, Origin, bootstrap_source},
     backups::{
         copies::find_staleness,
         origin::{Source, earlier_moment_warning, pending_bootstrap_source},
@@ -315,7 +315,12 @@ impl Restore<'_> {
                     None => pending_bootstrap_source(self.facts)?.from,
                 };
 
-                let keep_users = request.is_some_and(|request| request.spec.keep_users);
+                let (keep_users, restore_users) = match request {
+                    Some(request) => (request.spec.keep_users, request.spec.restore_users),
+                    None => bootstrap_source(&observed.spec).map_or((false, false), |source| {
+                        (source.keep_users, source.restore_users)
+                    }),
+                };
                 let message = format!("pod {pod} restores the data to a new volume");
                 // Create a missing WAL PVC. `Wait` is not returned, because it would block later planner rules while
                 // the old members still run.
@@ -329,6 +334,7 @@ impl Restore<'_> {
                         member,
                         from,
                         keep_users,
+                        restore_users,
                     }),
                     &message,
                 )

@@ -25,8 +25,8 @@ pub(super) const MAX_OBJECTS: usize = 4_000_000;
 pub struct Inventory {
     /// The log objects, sorted by their first entry.
     pub logs: Vec<LogName>,
-    /// The total size of the log objects, in bytes.
-    pub log_bytes: u64,
+    /// The last index of each log object, and its size in bytes.
+    pub log_sizes: Vec<(u64, u64)>,
     /// The size of each other object, by its path in the history.
     non_log_sizes: BTreeMap<String, u64>,
 }
@@ -98,8 +98,9 @@ impl Archive {
             // Strip the history's folder and the slash after it.
             let path = path.get(folder.as_ref().len() + 1..).unwrap_or_default();
             if let Some((LOG_FOLDER, name)) = path.split_once('/') {
-                inventory.logs.extend(LogName::parse(name));
-                inventory.log_bytes += object.size;
+                let log = LogName::parse(name);
+                inventory.logs.extend(log);
+                (inventory.log_sizes).extend(log.map(|log| (log.last.index, object.size)));
             } else {
                 inventory.non_log_sizes.insert(path.to_owned(), object.size);
             }
