@@ -94,7 +94,7 @@ impl Growth {
     ) -> Option<Self> {
         let age_ms = now - listing.start_time();
         let span_ms = Some(age_ms.min(DAY_MS)).filter(|span_ms| *span_ms >= MIN_AGE_MS)?;
-        let is_recent = |time: i64| time >= now - span_ms;
+        let is_recent = |time: i64| time > now - span_ms;
         let first_recent = listing.logs.iter().find(|log| is_recent(log.until));
         let log_bytes = first_recent.map_or(0, |log| listing.log_bytes_after(log.before.index));
         let sizes = listing
