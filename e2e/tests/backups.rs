@@ -220,8 +220,8 @@ impl Store {
         json(&self.run_expecting_success(&["now", "--endpoints", server.url(), "-o", "json"]))
     }
 
-    /// Restores the archive into a data directory in `folder`, and starts a member on it.
-    fn start_restored(&self, folder: &Path, extra_args: &[&str]) -> (Server, Etcdctl) {
+    /// Restores the archive into a data directory in `folder`.
+    fn restore_into(&self, folder: &Path, extra_args: &[&str]) -> Output {
         fs::create_dir_all(folder).unwrap();
         let data_dir_flag = format!("--data-dir={}", folder.join("data").display());
         // The name and peer URL are those with which `start_single` starts the member.
@@ -231,7 +231,13 @@ impl Store {
             "--name=m",
             "--initial-cluster=m=http://127.0.0.1:2",
         ];
-        self.run_expecting_success(&[&restore[..], extra_args].concat());
+        self.run(&[&restore[..], extra_args].concat())
+    }
+
+    /// Restores the archive into a data directory in `folder`, and starts a member on it.
+    fn start_restored(&self, folder: &Path, extra_args: &[&str]) -> (Server, Etcdctl) {
+        let output = self.restore_into(folder, extra_args);
+        assert!(output.status.success(), "{extra_args:?}: {output:?}");
         start_single(Kind::Cairn, folder, &[])
     }
 

@@ -194,16 +194,8 @@ impl Life {
     /// Starts a member on a restore, or returns the refusal.
     fn try_restore(&mut self, flags: &[&str]) -> Result<(Server, Etcdctl), String> {
         let folder = self.new_folder();
-        fs::create_dir(&folder).unwrap();
-        let data_dir = format!("--data-dir={}", folder.join("data").display());
         // Each restored cluster has the ID of the first, as after a restore by the manual.
-        let member = [
-            "restore",
-            &data_dir,
-            "--name=m",
-            "--initial-cluster=m=http://127.0.0.1:2",
-        ];
-        let output = self.store.run(&[&member, flags].concat());
+        let output = self.store.restore_into(&folder, flags);
         if !output.status.success() {
             assert!(!folder.join("data").exists());
             return Err(String::from_utf8(output.stderr).unwrap());
