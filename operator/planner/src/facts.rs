@@ -341,6 +341,12 @@ impl<'a> Facts<'a> {
         matches!(last, Some(Role::Leader | Role::Voter))
     }
 
+    /// Whether a member has answered the write of this pass with an error.
+    pub(crate) fn refuses_writes(&self, number: i64) -> bool {
+        let member = self.observed.members.get(&number);
+        member.is_some_and(|member| member.write_refusal().is_some())
+    }
+
     /// The members whose bootstrap record says `run`. Without etcd's member list this is the best estimate of the
     /// voters.
     pub fn members_with_run_record(&self) -> Vec<i64> {

@@ -1,7 +1,10 @@
 //! What follows from the observation about single members, and about the readiness of all.
 
 use contract::{Action, health};
-use crds::{EtcdClusterStatus, status::OperationType};
+use crds::{
+    EtcdClusterStatus,
+    status::{OperationType, Role},
+};
 
 use crate::{
     facts::{Facts, pods::READY_TIMEOUT, quorum},
@@ -165,7 +168,12 @@ fn has_quorum_that_rejects_operator(facts: &Facts<'_>) -> bool {
 /// Whether the operator has no answer of a quorum, although clients may have one: enough members have a leader, or have
 /// a ready pod and do not answer the operator.
 pub(crate) fn is_out_of_sight(facts: &Facts<'_>) -> bool {
-    let former_voters = facts.members_with_run_record();
+    let mut former_voters = facts.members_with_run_record();
+    // A learner has such a record too.
+    former_voters.retain(|number| {
+        let last = facts.last_status(*number);
+        last.is_none_or(|last| last.role != Role::Learner)
+    });
     let may_serve = |number: &&i64| match facts.status_of(**number) {
         Some(response) => response.leader != 0,
         None => running_pod(&facts.observed.members[number]).is_some_and(|pod| pod.ready),

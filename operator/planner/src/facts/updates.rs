@@ -5,7 +5,7 @@ use kube::ResourceExt;
 
 use crate::{
     desired::template::TemplateId,
-    facts::{Facts, ownership::moved_from},
+    facts::{Facts, ownership::moved_from, pods::is_crowded},
     message::{ConditionReason, Reason, remedy::Remedy, stall::Stall},
     versions::{check, highest_version},
 };
@@ -74,6 +74,13 @@ pub(crate) fn outdated_members(facts: &Facts<'_>) -> Vec<i64> {
         !facts.is_removed(**number) && templates.any(|template| needs_update(facts, template))
     });
     members.map(|(number, _)| *number).collect()
+}
+
+/// Whether outdated voters keep the membership from changing: their pods leave no node for a new member, or they refuse
+/// writes, and so each change of the member list. Their update then cannot wait for that change.
+pub(crate) fn is_update_awaited(facts: &Facts<'_>) -> bool {
+    let is_refusing_voter = |number| facts.is_voter(number) && facts.refuses_writes(number);
+    is_crowded(facts) || outdated_members(facts).into_iter().any(is_refusing_voter)
 }
 
 /// Whether the restart annotation requests a restart of one of these members.

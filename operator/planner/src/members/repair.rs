@@ -108,9 +108,8 @@ fn is_successor_worse(facts: &Facts<'_>, number: i64, successor: i64) -> bool {
 
 /// Whether the successor has refused the write of this pass, while the old member has accepted it.
 fn writes_worse(facts: &Facts<'_>, number: i64, successor: i64) -> bool {
-    let member = |number| facts.observed.members.get(&number);
-    member(number).is_some_and(|old| matches!(old.write, Some(Ok(()))))
-        && member(successor).is_some_and(|new| new.write_refusal().is_some())
+    let old = facts.observed.members.get(&number);
+    old.is_some_and(|old| matches!(old.write, Some(Ok(())))) && facts.refuses_writes(successor)
 }
 
 /// The replacement that begins now, or the reason why none does. A member that waits for its grace period or for a user

@@ -73,10 +73,6 @@ pub(crate) fn scale_in_candidate(facts: &Facts<'_>) -> Option<i64> {
             .filter(|other| node(**other) == node(number))
             .count()
     };
-    let refuses_writes = |number: i64| {
-        let member = observed.members.get(&number);
-        member.is_some_and(|member| member.write_refusal().is_some())
-    };
 
     voters.iter().copied().min_by_key(|number| {
         // `false` sorts before `true`, so members that match the earliest of these criteria are removed first.
@@ -86,7 +82,7 @@ pub(crate) fn scale_in_candidate(facts: &Facts<'_>) -> Option<i64> {
             is_first_if(!facts.is_healthy(*number)),
             is_first_if(facts.has_lost_data(*number)),
             is_first_if(facts.lacks_space(*number)),
-            is_first_if(refuses_writes(*number)),
+            is_first_if(facts.refuses_writes(*number)),
             is_first_if(!facts.is_leader(*number)),
             is_first_if(observed.members_to_replace.contains(number)),
             is_first_if(is_cordoned(facts, *number)),

@@ -12,7 +12,8 @@ use crate::{
     facts::{
         Facts,
         members::{are_all_ready, is_recovering},
-        pods::{READY_TIMEOUT, is_crowded},
+        pods::READY_TIMEOUT,
+        updates::is_update_awaited,
         volumes::{depends_on_deleted_volumes, sizes_too_small},
     },
     maintenance::defrag::{defragment, defragment_member, is_defragmentation_needed},
@@ -126,9 +127,8 @@ pub(super) fn end_operation(facts: &Facts<'_>) -> Option<Verdict> {
         OperationType::Roll => is_restart_needed(facts, operation.member),
         _ => is_change_needed(facts, operation),
     };
-    // A restart that lifts an anti-affinity is what the replacement waits for.
-    let makes_room = operation.r#type == OperationType::Roll && is_crowded(facts);
-    (!is_needed || (!makes_room && is_preempted(facts, operation)))
+    let helps_replacement = operation.r#type == OperationType::Roll && is_update_awaited(facts);
+    (!is_needed || (!helps_replacement && is_preempted(facts, operation)))
         .then(|| Verdict::pass().with(StatusChange::Operation(None)))
 }
 

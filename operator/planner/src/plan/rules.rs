@@ -56,7 +56,7 @@ use crate::{
     },
     rollout::{
         failed::update_failed_members,
-        restart::{await_update, halted_update, update_member, update_to_lift_anti_affinity},
+        restart::{await_update, halted_update, update_blocking_member, update_member},
         version::{prepare_downgrade, refuse_first_version, refuse_version},
     },
     sites::{
@@ -237,12 +237,8 @@ pub const RULES: &[Rule] = &[
     rule("ReplaceStandbyMember", Standby, replace_standby_member),
     rule("ScaleInStandby", Standby, scale_in_standby),
     rule("UpdateStandby", Standby, update_standby_member),
-    // An operation may be waiting for a node, because existing pods have an anti-affinity that the spec no longer has.
-    rule(
-        "UpdateCrowdingMembers",
-        Primary,
-        update_to_lift_anti_affinity,
-    ),
+    // An operation may be waiting for what only the current spec brings: a free node, or members that accept writes.
+    rule("UpdateBlockingMember", Primary, update_blocking_member),
     // The bootstrap of a member that follows a running etcd ends only after the cut-over.
     rule("FollowSource", Primary, follow_source),
     // One operation runs at a time, and the observed state determines which. The order is: clean up removed members,

@@ -7,9 +7,8 @@ use crate::{
         Facts,
         flags::invalid_flags,
         members::are_all_ready,
-        pods::is_crowded,
         sites::standby_members,
-        updates::{needs_update, outdated_members},
+        updates::{is_update_awaited, needs_update, outdated_members},
     },
     message::{Reason, stall::Stall},
     observed::member::ObservedStatefulSet,
@@ -59,12 +58,11 @@ pub(crate) fn update_member(facts: &Facts<'_>) -> Option<Verdict> {
     Some(restart_member(facts, &operation)?.in_operation(operation))
 }
 
-/// Updates members early if their pods have a required anti-affinity that the spec no longer has, and it blocks another
-/// pod. This avoids a deadlock: an operation waits for that pod, and an ordinary update waits for the operation.
-pub(crate) fn update_to_lift_anti_affinity(facts: &Facts<'_>) -> Option<Verdict> {
+/// Updates members early if an operation waits for that. An ordinary update would wait for the operation.
+pub(crate) fn update_blocking_member(facts: &Facts<'_>) -> Option<Verdict> {
     let operation = facts.status.operation.as_ref();
     let is_rolling = operation.is_some_and(|operation| operation.r#type == OperationType::Roll);
-    if is_rolling || !is_crowded(facts) {
+    if is_rolling || !is_update_awaited(facts) {
         return None;
     }
     update_member(facts)

@@ -9,7 +9,7 @@ use crate::{
         pods::{FAILURE_TIMEOUT, READY_TIMEOUT, is_ready_but_unresponsive, pod_creation_failure},
         quorum,
         sites::is_standby,
-        updates::{needs_update, outdated_members, update_hold_reason},
+        updates::{is_update_awaited, needs_update, outdated_members, update_hold_reason},
         volumes::{depends_on_deleted_volumes, quota_too_small, volume_mismatch},
     },
     message::{ConditionReason, Reason, remedy::Remedy, stall::Stall},
@@ -160,10 +160,14 @@ fn restart_obstacle(facts: &Facts<'_>, voters: &[i64], outdated: &[i64]) -> Opti
         return Some(format!(": {unhealthy} is not healthy"));
     }
 
+    let expected_voters = if is_update_awaited(facts) {
+        voters.len()
+    } else {
+        voters.len().max(facts.desired_voters())
+    };
     // A single member is exempt, because it could never be updated otherwise.
-    let quorum_size = quorum(voters.len().max(facts.desired_voters()));
-    let has_no_spare = voters.len() > 1 && voters.len() <= quorum_size;
-    (has_no_spare || voters.len() < facts.desired_voters())
+    let has_no_spare = voters.len() > 1 && voters.len() <= quorum(expected_voters);
+    (has_no_spare || voters.len() < expected_voters)
         .then(|| " until the cluster keeps its quorum with one member down".to_owned())
 }
 
@@ -341,8 +345,8 @@ pub(crate) fn is_ready_and_caught_up(facts: &Facts<'_>, number: i64) -> bool {
     }
     let is_ready = pod.is_some_and(|pod| pod.ready && !pod.deleting);
     // An update may be what ends a refusal of writes, so only an updated member must commit them.
-    let refuses_writes = member.is_some_and(|member| member.write_refusal().is_some())
-        && pod.is_some_and(|pod| !needs_update(facts, &pod.template));
+    let refuses_writes =
+        facts.refuses_writes(number) && pod.is_some_and(|pod| !needs_update(facts, &pod.template));
     is_ready && !refuses_writes && facts.is_healthy(number) && facts.has_recent_log(number)
 }
 

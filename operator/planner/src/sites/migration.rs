@@ -28,7 +28,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Time};
 use kube::ResourceExt;
 
 use crate::{
-    facts::{Facts, sites::is_migrating},
+    facts::{
+        Facts,
+        sites::{is_migrating, is_standby},
+    },
     message::{Reason, remedy::Remedy, stall::Stall, truncate_message},
     names::{CLIENT_PORT, CUTOVER, Names},
     sites::migration::services::{
@@ -124,6 +127,12 @@ fn advance(facts: &Facts<'_>, status: &mut Option<Box<MigrationStatus>>) -> Opti
             return None;
         }
         return complete(facts, status.get_or_insert_default());
+    }
+
+    // Neither does a standby.
+    if is_standby(facts) {
+        *status = None;
+        return None;
     }
 
     let migration = status.get_or_insert_default();

@@ -4,6 +4,7 @@ use contract::backup::TAKE_ARCHIVE;
 use crds::{
     EtcdClusterStatus,
     cluster::{Canary, ClientTls, DefragRule},
+    replication::SiteRole,
     status::condition,
 };
 
@@ -148,6 +149,13 @@ fn unused_fields(observed: &Observed) -> impl Iterator<Item = (&'static str, &'s
             !policy.enabled && !policy.egress_to.is_empty(),
             "networkPolicy.egressTo",
             no_policy,
+        ),
+        (
+            spec.migrate().is_some()
+                && observed.status.migration.is_none()
+                && observed.site_role() == SiteRole::Standby,
+            "bootstrap.migrate",
+            "the cluster is a standby",
         ),
         (
             update.only_in_windows && spec.maintenance_windows.is_empty(),

@@ -1389,7 +1389,7 @@ const TABLES: &[TruthTable] = &[
         ],
     },
     TruthTable {
-        rule: "UpdateCrowdingMembers",
+        rule: "UpdateBlockingMember",
         rows: &[
             (no_change, NO_DECISION),
             // The spec no longer requires anti-affinity, but the outdated pods still block the new member.
@@ -1397,6 +1397,15 @@ const TABLES: &[TruthTable] = &[
                 |observed| {
                     outdate_all_members(observed);
                     add_unschedulable_member(observed);
+                },
+                step("ReplaceSet").reconciling("Updating"),
+            ),
+            // The same in a scale-out, whose quorum the members are too few for.
+            (
+                |observed| {
+                    outdate_all_members(observed);
+                    add_unschedulable_member(observed);
+                    observed.spec.replicas = 5;
                 },
                 step("ReplaceSet").reconciling("Updating"),
             ),

@@ -141,3 +141,23 @@ fn successor_that_loses_its_pvc_leaves_again() {
 fn member_stays_while_its_successor_refuses_writes() {
     assert_lawful("replace-1", AT_START, &["silence-audit"], 0);
 }
+
+#[test]
+fn corrected_spec_reaches_a_first_member_that_refuses_writes() {
+    assert_lawful("create-3", AT_START, &["silence-audit"], 0);
+}
+
+#[test]
+fn unseen_voter_with_two_learners_is_no_outage() {
+    let have_learners_run = |world: &World| {
+        let record = world.store.get("configmaps", NAMESPACE, "db-2");
+        record.is_some_and(|record| record["data"].to_string().contains("run-db-2"))
+    };
+    assert_lawful("create-3", have_learners_run, &["delete-all-secrets"], 0);
+}
+
+#[test]
+fn standby_begins_no_migration() {
+    let event = "set:bootstrap.migrate.clientSecretRef.name";
+    assert_lawful("standby-1", AT_START, &[event], 0);
+}
