@@ -156,6 +156,10 @@ impl Stream {
             return None;
         }
         let response = self.queue.pop_front()?;
+        if self.queue.is_empty() {
+            // The budget counts only what is queued.
+            self.queue = VecDeque::new();
+        }
         self.bytes_until_resumed =
             (self.bytes_until_resumed).saturating_sub(event_bytes(&response));
         self.bytes -= event_bytes(&response);

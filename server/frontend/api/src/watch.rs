@@ -75,26 +75,23 @@ impl<B: KvBackend> Watch for WatchService<B> {
         let (batch_sender, receiver) = mpsc::channel(BUFFERED_BATCHES);
         let spawner = Spawner::of(&request);
 
-        let watcher_limits = WatcherLimits {
+        let mut watcher_limits = WatcherLimits {
             caller: Caller::from_request(&request),
             client_info: ClientInfo::from_request(&self.backend, &request),
             watchers: HashMap::new(),
             client_account: None,
         };
-        let serve_stream = serve(
-            self.backend.clone(),
-            watcher_limits,
-            request.into_inner(),
-            batch_sender.clone(),
-            evicted,
-        );
+        let (backend, mut requests) = (self.backend.clone(), request.into_inner());
 
         spawner.spawn(spans::current_span().run(async move {
+            // A future that owned these would keep a second copy of each, in every idle stream.
+            let (limits, sender) = (&mut watcher_limits, &batch_sender);
             let result = tokio::select! {
-                result = serve_stream => result,
+                result = serve(&backend, limits, &mut requests, sender, evicted) => result,
                 status = must_end => Err(status),
-                () = batch_sender.closed() => Ok(()),
+                () = sender.closed() => Ok(()),
             };
+            drop((watcher_limits, requests));
             if let Err(status) = result {
                 // The send fails only if the client has disconnected.
                 let _ = batch_sender.send(Err(status)).await;
@@ -121,6 +118,8 @@ impl Stream for ResponseStream {
             if let Some(response) = self.current_batch.next() {
                 return Poll::Ready(Some(Ok(response)));
             }
+            // An idle stream keeps no buffer.
+            self.current_batch = vec::IntoIter::default();
             match ready!(self.batches.poll_recv(cx)) {
                 Some(Ok(batch)) => self.current_batch = batch.into_iter(),
                 Some(Err(status)) => return Poll::Ready(Some(Err(status))),
@@ -133,10 +132,10 @@ impl Stream for ResponseStream {
 /// Serves a stream until the client or the server ends it. Requests are read even while the client does not read
 /// responses: unread requests would use up the connection's flow-control window.
 async fn serve<B: KvBackend>(
-    backend: B,
-    mut watcher_limits: WatcherLimits,
-    mut requests: Streaming<WatchRequest>,
-    batch_sender: mpsc::Sender<Batch>,
+    backend: &B,
+    watcher_limits: &mut WatcherLimits,
+    requests: &mut Streaming<WatchRequest>,
+    batch_sender: &mpsc::Sender<Batch>,
     evicted: impl Future<Output = ()>,
 ) -> Result<(), Status> {
     let mut watch = backend.watch(&watcher_limits.caller);
@@ -144,7 +143,7 @@ async fn serve<B: KvBackend>(
     // As in etcd, the stream continues after the client closes its sending side.
     let mut is_receiving = true;
     let report_error = |status: &Status| {
-        stream::report_receive_error(&backend, "watch", Meter::watch_failed, status)
+        stream::report_receive_error(backend, "watch", Meter::watch_failed, status)
     };
 
     loop {
@@ -166,7 +165,7 @@ async fn serve<B: KvBackend>(
             request = requests.message(), if is_receiving => match request.inspect_err(report_error)? {
                 Some(request) => {
                     // Boxed, because an idle stream would otherwise keep the memory of this large future.
-                    Box::pin(watcher_limits.handle(&backend, &mut watch, request)).await;
+                    Box::pin(watcher_limits.handle(backend, &mut watch, request)).await;
                     // Each step of another call waits for a turn of all busy streams, so keep the turns short.
                     tokio::task::yield_now().await;
                 }
@@ -175,7 +174,7 @@ async fn serve<B: KvBackend>(
             (send_permit, batch) = next_batch => match (send_permit, batch) {
                 (Ok(send_permit), Some(mut batch)) => {
                     let headers = batch.iter_mut().map(|r| r.header.get_or_insert_default());
-                    status::set_ids_and_term_in_headers(&backend, headers);
+                    status::set_ids_and_term_in_headers(backend, headers);
                     if let Some(pause) = failpoint::BEFORE_SEND_WATCH_RESPONSE.pause() {
                         tokio::time::sleep(pause).await;
                     }

@@ -23,7 +23,7 @@ use crate::{
 
 /// The memory of a connection without calls, and what TLS adds.
 const CONNECTION_BYTES: usize = 7 << 10;
-const TLS_BYTES: usize = 8 << 10;
+const TLS_BYTES: usize = 10 << 10;
 
 /// While memory is short, a client is disconnected if it reads less than [`MIN_READ_BYTES`] in this time.
 const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(10);

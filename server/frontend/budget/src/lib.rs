@@ -75,7 +75,7 @@ pub const WRITE_OVERHEAD_BYTES: usize = 1 << 10;
 const CALL_BYTES: usize = 4 << 10;
 /// The same for a stream, and what a watch stream adds.
 const STREAM_BYTES: usize = 6 << 10;
-const WATCH_STREAM_BYTES: usize = 7 << 10;
+const WATCH_STREAM_BYTES: usize = 1 << 10;
 /// A watcher counts this much, and its keys [`KEY_COPIES`] times: the hub, its index and the permission check keep them.
 const WATCHER_BYTES: usize = 512;
 const KEY_COPIES: usize = 4;

@@ -77,17 +77,12 @@ where
     }))
     .await?;
 
-    let Driver {
-        socket,
-        mut connection,
-        calls,
-        ..
-    } = driver;
     // Cancel the running calls before waiting for the socket to close.
-    drop(calls);
+    drop(driver.calls);
     if reason != CloseReason::ClosedByClient {
         // Errors are ignored, because the client may be gone already.
-        let _ = timeout(CLOSE_TIMEOUT, close(socket, connection.output())).await;
+        let output = driver.connection.output();
+        let _ = Box::pin(timeout(CLOSE_TIMEOUT, close(driver.socket, output))).await;
     }
     match reason {
         CloseReason::ClosedByClient | CloseReason::Drained => Ok(()),

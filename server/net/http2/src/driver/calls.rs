@@ -286,6 +286,10 @@ impl<S: Service> Calls<S> {
 
     /// Starts a request in a task of its own, with a streamed body.
     fn start_handler(&mut self, id: u32, request: ArrivingRequest, connection: &mut Connection) {
+        if self.arriving.is_empty() {
+            // After opening its streams, a connection may send no further request for days.
+            self.arriving.shrink_to_fit();
+        }
         let (sender, body) = body::open(id, request.body, &self.signals, &self.service);
         let sender = if request.is_body_complete {
             sender.finish();
