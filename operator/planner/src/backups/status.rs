@@ -96,8 +96,8 @@ pub(crate) fn backup_status(facts: &Facts<'_>) -> Option<BackupStatus> {
         ))),
     });
 
-    // `recoverable_to`, the lag, the time of a restore and the gaps change all the time. If only they have changed, the status is written at
-    // most once in `UPDATE_EVERY`, unless it would promise a point in time that can no longer be restored.
+    // `recoverable_to`, the lag, the time of a restore and the gaps change all the time. If only they have changed, the
+    // status is written at most once in `UPDATE_EVERY`, unless it would promise a moment that cannot be restored.
     let with_previous_progress = BackupStatus {
         recoverable_to: previous.recoverable_to.clone(),
         lag_seconds: previous.lag_seconds,

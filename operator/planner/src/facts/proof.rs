@@ -110,9 +110,12 @@ impl Proof {
             }
             // A single member commits until it stops, so no index is final. The archiver has read its journal to the end.
             let Self(complete_at) = Self::of_archive(facts, report)?;
-            let is_current =
-                writes_ended_at(observed)? <= saturating_add(complete_at, REPORT_PRECISION);
-            Some(is_current && !report.has_pending_entries)
+            let ended_at = writes_ended_at(observed)?;
+            let is_current = ended_at <= saturating_add(complete_at, REPORT_PRECISION);
+            // A pod that began about then cannot know what its predecessor has missed.
+            let began_at = observed.backups.archiver_pod.as_ref()?.created?;
+            let was_reading = saturating_add(began_at, REPORT_PRECISION) < ended_at;
+            Some(is_current && was_reading && !report.has_pending_entries)
         };
         (is_archive_sealed(observed) || is_complete()?).then_some(Self(observed.now))
     }

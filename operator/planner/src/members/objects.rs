@@ -244,12 +244,13 @@ fn recreate_stateful_set(facts: &Facts<'_>, number: i64, member: &ObservedMember
         .volume
         .as_ref()
         .is_some_and(|volume| !volume.deleting && !volume.lacks_wal());
-    let has_run_record = member
-        .bootstrap_record()
-        .is_some_and(|record| record.action == Action::Run);
+    let action = member.bootstrap_record().map(|record| record.action);
+    // The record of the first member says `new` for a moment after it has reported the cluster's ID.
+    let has_data =
+        action == Some(Action::Run) || (action == Some(Action::New) && facts.cluster_id.is_some());
     let needs_stateful_set = member.stateful_set.is_none()
         && has_usable_volume
-        && has_run_record
+        && has_data
         && facts.has_certificates(number);
     // During a quorum recovery, wait for the member list, because this member may have been discarded.
     if !facts.observed.has_quorum() && facts.recovery_survivors().next().is_some() {

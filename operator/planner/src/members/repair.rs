@@ -36,8 +36,8 @@ use crate::{
     facts::{
         Facts,
         copies::{best_other_copy, seen_copy},
-        members::running_pod,
-        pods::{is_cordoned, would_fit_in_place},
+        members::{live_stateful_set, running_pod},
+        pods::{FAILURE_TIMEOUT, is_cordoned, would_fit_in_place},
         updates::{outdated_members, update_hold_reason},
         volumes::sizes_too_small,
     },
@@ -331,12 +331,31 @@ pub(crate) fn continue_replacement(facts: &Facts<'_>, operation: &Operation) -> 
         return working(step, "creating the member's objects");
     }
     match facts.observed.members.get(&successor).and_then(running_pod) {
+        Some(_) if may_be_restarting(facts, number) => working(
+            Step::Wait(Awaited::Members),
+            "waiting until the old member runs again",
+        ),
         Some(_) => remove_member(facts, operation),
         None => working(
             Step::Wait(Awaited::Pod(successor)),
             "waiting for its pod before the old member is removed",
         ),
     }
+}
+
+/// Whether a member has only just failed, and not for the cause of its replacement.
+fn may_be_restarting(facts: &Facts<'_>, number: i64) -> bool {
+    let is_planned = replacement_cause(facts, number)
+        .is_some_and(|cause| matches!(cause.urgency, Urgency::Requested | Urgency::VolumeMismatch));
+    let member = facts.observed.members.get(&number);
+    let should_run = member
+        .and_then(live_stateful_set)
+        .is_some_and(|set| !set.stopped);
+    let last = facts.last_status(number);
+    let down_since = last.and_then(|last| last.down_since.as_ref());
+    let is_recent = down_since
+        .is_none_or(|since| facts.observed.now < saturating_add(since.0, FAILURE_TIMEOUT));
+    is_planned && should_run && is_recent && !facts.is_healthy(number)
 }
 
 /// Whether a member can be stopped to free its node for its successor: the others keep a quorum, and the node is not

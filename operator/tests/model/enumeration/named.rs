@@ -1,7 +1,7 @@
 //! Faults that were seen on a real Kubernetes, each as one case of the enumeration.
 
 use crate::model::{
-    enumeration::{Case, operations::Operation},
+    enumeration::{Case, events::cluster_of, operations::Operation},
     world::{NAMESPACE, World},
 };
 
@@ -160,4 +160,28 @@ fn unseen_voter_with_two_learners_is_no_outage() {
 fn standby_begins_no_migration() {
     let event = "set:bootstrap.migrate.clientSecretRef.name";
     assert_lawful("standby-1", AT_START, &[event], 0);
+}
+
+#[test]
+fn first_member_gets_its_statefulset_again_before_its_record_says_run() {
+    let has_id = |world: &World| cluster_of(world)["status"]["clusterID"].is_string();
+    assert_lawful("create-1", has_id, &["delete-all-statefulsets"], 0);
+}
+
+#[test]
+fn member_that_restarts_stays_until_its_successor_has_joined() {
+    let has_successor = |world: &World| world.store.pod("db-3-0").is_some();
+    assert_lawful("change-class-3", has_successor, &["delete-pods:db-1-0"], 0);
+}
+
+#[test]
+fn archiver_that_began_after_the_last_write_proves_nothing() {
+    let event = "edit-deployments:db-backup:image";
+    assert_lawful("hibernate-1", AT_START, &[event], 0);
+}
+
+#[test]
+fn restore_that_may_not_read_its_objects_is_stalled() {
+    let has_begun = |world: &World| world.store.pod("db-backup-safety3").is_some();
+    assert_lawful("restore-3", has_begun, &["refuse:list:deployments"], 0);
 }

@@ -58,8 +58,11 @@ pub(crate) fn prepare_restore(facts: &Facts<'_>) -> Option<Verdict> {
             .map(Verdict::from)
             .or_else(|| Some(bootstrap(facts, source, restore.as_ref())));
     }
-    if facts.observed.backups.unreadable.is_some() {
-        return None;
+    if let Some(error) = &facts.observed.backups.unreadable {
+        let cause = format!("the restore cannot go on: {error}");
+        let stall = Stall::new(Reason::RequestRefused, cause, Remedy::Permit);
+        return (facts.observed.backups.staged.is_some())
+            .then(|| Verdict::pass().stalled_by(stall));
     }
     let next_step = restore.as_ref().and_then(Restore::prepare);
     // Each other open EtcdRestore is either begun or refused.
