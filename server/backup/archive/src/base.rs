@@ -12,11 +12,12 @@ use aws_lc_rs::digest;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use crate::{
-    log::ZSTD_LEVEL,
-    seal::{DecryptingReader, Decryption, EncryptingWriter, Encryption},
-};
+use crate::seal::{DecryptingReader, Decryption, EncryptingWriter, Encryption};
 
+/// The objects of a Kubernetes take 8% more than with zstd's default level, and half of the time.
+const ZSTD_LEVEL: i32 = 1;
+/// More threads would only wait for the one that computes the checksum.
+const MAX_ZSTD_THREADS: usize = 4;
 /// Minimum size of a part of a multipart upload: S3 requires 5 MiB.
 const MIN_PART_BYTES: usize = 5 << 20;
 /// S3 accepts 10,000 parts. Planning for fewer leaves a margin for data that compression and encryption make longer.
@@ -61,6 +62,8 @@ pub(crate) fn compress(
 
 fn compress_to<W: Write + Send>(file: File, writer: W) -> io::Result<(Checksum, W)> {
     let mut encoder = zstd::Encoder::new(writer, ZSTD_LEVEL)?;
+    let cores = thread::available_parallelism().map_or(1, usize::from);
+    encoder.multithread(cores.min(MAX_ZSTD_THREADS) as u32)?;
     // zstd's own checksum lets any zstd tool detect damage. The SHA-256 that is returned goes into the manifest.
     encoder.include_checksum(true)?;
     let checksum = copy_with_checksum(&mut BufReader::new(file), &mut encoder)?;
@@ -89,7 +92,7 @@ pub(crate) fn decompress(
     Ok(checksum)
 }
 
-/// A second thread writes, so that zstd has a core of its own when it compresses, and does not wait for the disk.
+/// A second thread writes, so that the checksum waits neither for zstd nor for the disk.
 fn copy_with_checksum(from: &mut impl Read, to: &mut (impl Write + Send)) -> io::Result<Checksum> {
     let mut sha256 = digest::Context::new(&digest::SHA256);
     let mut bytes = 0;

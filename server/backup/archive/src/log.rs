@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// zstd's default level. Higher levels take several times the CPU to save a few percent.
-pub(crate) const ZSTD_LEVEL: i32 = 3;
+const ZSTD_LEVEL: i32 = 3;
 /// Maximum size of a log object after decompression. It is far above the usual 4 MiB, to allow one very long entry.
 const MAX_CONTENT_BYTES: u64 = 1 << 30;
 
