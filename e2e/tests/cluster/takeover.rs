@@ -97,7 +97,7 @@ impl<'a> MemberDir<'a> {
     }
 
     /// Replaces the data directory with a snapshot, using the `snapshot restore` command of `program`.
-    fn restore(&self, program: &Path, snapshot: &Path, cluster: &[&MemberDir<'_>]) {
+    fn restore(&self, program: &Path, snapshot: &Path, cluster: &[&MemberDir<'_>], flags: &[&str]) {
         let _ = fs::remove_dir_all(self.data());
         let cluster_entries: Vec<String> = cluster
             .iter()
@@ -105,6 +105,7 @@ impl<'a> MemberDir<'a> {
             .collect();
         let output = Command::new(program)
             .args(["snapshot", "restore"])
+            .args(flags)
             .arg(snapshot)
             .arg(format!("--data-dir={}", self.data().display()))
             .arg(format!("--name={}", self.member.name()))
@@ -129,7 +130,7 @@ impl<'a> MemberDir<'a> {
 }
 
 /// Waits until a server has failed without serving, and returns its log.
-fn wait_for_failure(mut server: Server) -> String {
+pub(crate) fn wait_for_failure(mut server: Server) -> String {
     let began = Instant::now();
     while server.exit_status().is_none() {
         assert!(
@@ -248,7 +249,7 @@ async fn take_over_and_roll_back(kind: Kind) {
     assert_eq!(dump_keys(&exported.start(Kind::Etcd, &[])), expected);
 
     // Roll back: the old etcd starts on a restored snapshot, and revoking the lease leaves only k0 to k4.
-    dir.restore(&program(Kind::Cairn), &snapshot, &[&dir]);
+    dir.restore(&program(Kind::Cairn), &snapshot, &[&dir], &["--for-etcd"]);
     let mut old = dir.start(kind, &[]);
     assert_eq!(dump_keys(&old), expected);
     run_etcdctl(&old, &format!("lease revoke {lease} {AS_ROOT}"));
@@ -316,7 +317,7 @@ async fn takeover_drops_stale_members_of_etcd34_restore() {
     let dir = MemberDir::new(folder.path(), "m");
     // Whether or not etcd has run on the restored data, Cairn must list exactly one member, a voter.
     for etcd_has_run in [false, true] {
-        dir.restore(&tool("etcdctl34"), &snapshot, &[&dir]);
+        dir.restore(&tool("etcdctl34"), &snapshot, &[&dir], &[]);
         if etcd_has_run {
             dir.start(Kind::Etcd34, &[]).stop();
         }
@@ -327,7 +328,7 @@ async fn takeover_drops_stale_members_of_etcd34_restore() {
 
     // Stale members survive upgrades of etcd. In a database of version 3.6, Cairn refuses them instead of dropping
     // them.
-    dir.restore(&tool("etcdctl34"), &snapshot, &[&dir]);
+    dir.restore(&tool("etcdctl34"), &snapshot, &[&dir], &[]);
     let mut old = dir.start(Kind::Etcd34, &[]);
     wait_for_log(&old, "set the initial cluster version");
     put(old.url(), "k", "v").await;
@@ -375,7 +376,7 @@ async fn assert_cluster_refused(kind: Kind) {
 
     // The procedure that the error message names: restore each member from a snapshot.
     for dir in &dirs {
-        dir.restore(&program(Kind::Cairn), &snapshot, &dirs.each_ref());
+        dir.restore(&program(Kind::Cairn), &snapshot, &dirs.each_ref(), &[]);
     }
     let cairns = dirs.each_ref().map(|dir| dir.config_for(Kind::Cairn, &[]));
     for cairn in &Server::start_cluster(folder.path(), &cairns) {

@@ -14,7 +14,10 @@ use e2e::{
     programs_folder, tool,
 };
 
-use crate::durability::snapshots::{path_str, revision, state, write_workload};
+use crate::{
+    cluster::takeover::wait_for_failure,
+    durability::snapshots::{path_str, revision, state, write_workload},
+};
 
 /// Restores `s.db` of the parent folder as the member that [`Server::start`] runs.
 const RESTORE_ARGUMENTS: [&str; 6] = [
@@ -217,7 +220,7 @@ fn command_lines_of_etcd_tools_work_unchanged() {
         }
     }
 
-    assert!(folder.join("restored/member/snap/db").exists());
+    assert!(folder.join("restored/member/engine").exists());
     // Cairn's own commands accept the same global flags.
     for command in ["usage", "backup now --archive=archive"] {
         let output = run(&cairn, &format!("--endpoints=URL {token_flag} {command}"));
@@ -436,13 +439,18 @@ fn restored_member_has_same_state() {
     let folder = folder.path();
     let server = start_and_save(Kind::Cairn, folder);
     let expected = state(&server);
-    for kind in [Kind::Etcd, Kind::Cairn] {
-        let restore_folder = folder.join(format!("{kind:?}"));
+    for (kind, for_etcd) in [
+        (Kind::Etcd, true),
+        (Kind::Cairn, true),
+        (Kind::Cairn, false),
+    ] {
+        let restore_folder = folder.join(format!("{kind:?}-{for_etcd}"));
+        let format_flag = format!("--for-etcd={for_etcd}");
         fs::create_dir(&restore_folder).unwrap();
         let wal_flag = format!("--wal-dir={}", restore_folder.join("log-dir/wal").display());
         let result = cairn_snapshot(
             &restore_folder,
-            &[&RESTORE_ARGUMENTS[..], &[&wal_flag]].concat(),
+            &[&RESTORE_ARGUMENTS[..], &[&wal_flag, &format_flag]].concat(),
         );
         stdout_of_success(result);
         let mut restored = Server::start(kind, &restore_folder, &[&wal_flag]);
@@ -453,6 +461,25 @@ fn restored_member_has_same_state() {
         restored.restart();
         assert_eq!(state(&restored), later, "{kind:?}");
     }
+}
+
+#[test]
+fn etcd_refuses_a_directory_for_cairn_and_leaves_it_usable() {
+    let folder = tempfile::tempdir().unwrap();
+    let expected = state(&start_and_save(Kind::Cairn, folder.path()));
+    let folder = &folder.path().join("restored");
+    fs::create_dir(folder).unwrap();
+    let output = stdout_of_success(cairn_snapshot(folder, &RESTORE_ARGUMENTS));
+    assert!(output.contains("--for-etcd"), "{output}");
+
+    let log = folder.join("etcd.log");
+    wait_for_failure(Server::launch_single(
+        Kind::Etcd,
+        &folder.join("data"),
+        log,
+        &[],
+    ));
+    assert_eq!(state(&Server::start(Kind::Cairn, folder, &[])), expected);
 }
 
 /// Restores a cluster with users into Cairn and etcd members, with `cairn` and etcdutl. The revision is bumped and
@@ -504,6 +531,7 @@ fn restore_with_revision_bump_cancels_old_watchers() {
     // Either tool must be able to restore either kind of member.
     for (member, program) in members.iter().zip(["cairn", "etcdutl", "cairn"]) {
         let name = member.name();
+        let for_etcd = (name == "c").then_some("--for-etcd");
         let arguments = [
             "restore",
             "s.db",
@@ -515,6 +543,7 @@ fn restore_with_revision_bump_cancels_old_watchers() {
             "--bump-revision=1000000",
             "--mark-compacted",
         ];
+        let arguments: Vec<&str> = arguments.into_iter().chain(for_etcd).collect();
         stdout_of_success(run_snapshot_command(program, folder, &arguments, &[]));
     }
 
@@ -582,7 +611,7 @@ fn commands_in_backup_manual_work() {
     assert!(run_documented("docs/server/backups.md", "snapshot status").contains("TOTAL KEYS"));
     assert!(run_documented("docs/server/backups.md", "snapshot verify").contains("is intact"));
     run_documented("docs/server/backups.md", "--data-dir restored");
-    assert!(folder.join("restored/member/snap/db").exists());
+    assert!(folder.join("restored/member/engine").exists());
     run_documented("docs/server/backups.md", "--name m1");
-    assert!(folder.join("m1.etcd/member/snap/db").exists());
+    assert!(folder.join("m1.etcd/member/engine").exists());
 }

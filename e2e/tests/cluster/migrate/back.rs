@@ -18,6 +18,7 @@ fn start_restored(folder: &Path, member: Member) -> Vec<Server> {
     let restore = [
         "snapshot",
         "restore",
+        "--for-etcd",
         &format!("{}/back.db", folder.display()),
         &format!("--name={}", member.name()),
         &format!("--data-dir={}/{}", folder.display(), member.name()),

@@ -51,7 +51,7 @@ const EXCUSED_COMMANDS: &[(&str, &str)] = &[
         "the `backups` tests use both flags",
     ),
     (
-        "cairn snapshot restore db.snapshot --data-dir NEW-DIRECTORY",
+        "cairn snapshot restore db.snapshot --for-etcd --data-dir NEW-DIRECTORY",
         "the `takeover` tests run it",
     ),
     ("cairn role", ONLY_MENTIONED),

@@ -384,7 +384,7 @@ impl Fixture {
         });
 
         let value = self.run_ok(&format!(
-            "{cairn} snapshot restore back.db --data-dir returned >&2
+            "{cairn} snapshot restore back.db --for-etcd --data-dir returned >&2
             url=http://127.0.0.1:22379
             {} --data-dir returned --listen-client-urls $url --advertise-client-urls $url \\
                 --listen-peer-urls http://127.0.0.1:22380 > etcd.log 2>&1 &

@@ -155,7 +155,7 @@ pub enum RestoreOutput {
 #[derive(Parser)]
 #[command(name = BACKUP)]
 enum BackupArgs {
-    /// Back up a cluster continuously: its log every 10 seconds, and a full backup (base) periodically
+    /// Back up a cluster continuously: its log every few seconds, and a full backup (base) periodically
     #[command(args = client_flags::clap_args())]
     Run {
         #[command(flatten)]

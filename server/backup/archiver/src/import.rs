@@ -40,7 +40,7 @@ pub(super) async fn import(
             ..Restored::default()
         };
         write_output(&snapshot, &output, restored, |cluster, revisions, target| {
-            snapshot::restore_rows(&snapshot, cluster, revisions, target)
+            datadir::restore_snapshot(&snapshot, || Ok(()), cluster, revisions, target)
         })
     })
     .await?

@@ -35,13 +35,9 @@ use super::{
     scratch::{LockedTempDir, ScratchDir},
 };
 
-/// The engine's buffers are those of a member with this limit of its memory.
-const MEMORY_LIMIT: u64 = 512 << 20;
 /// Compactions are carried out when the state has grown by half, and by at least this. Until then the files of values
 /// are only appended to, whereas each compaction makes RocksDB rewrite them all.
 const MIN_UNCOMPACTED_BYTES: i64 = 64 << 20;
-/// The size of the engine's block cache. It is small because a replay reads most rows only once.
-const CACHE_BYTES: usize = 16 << 20;
 /// Log objects that are read ahead.
 const READ_AHEAD_OBJECTS: usize = 8;
 /// Maximum number of entries in one engine write. A log object limits their total size to 4 MiB.
@@ -91,8 +87,7 @@ pub(super) struct DamagedBase(archive::Error);
 
 /// The engines in a temporary folder.
 pub(super) fn engines_in(temp_dir: &LockedTempDir) -> Engines {
-    let engines = Engines::new(temp_dir.path().join("engine"));
-    engines.fit(Some(MEMORY_LIMIT)).with_cache(CACHE_BYTES)
+    Engines::new(temp_dir.path().join("engine")).fit_to_restore()
 }
 
 /// Replays `source`. If its base is damaged, falls back to earlier bases, one after the other. `announce` is called

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs, io,
+    fs,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -14,7 +14,7 @@ use datadir::{database::Engines, folder_of, read_identity, sync_folder, write_sy
 use engine::RocksEngine;
 use mvcc::Engine;
 use process::format_error;
-use snapshot::{InitialCluster, InitialMember, Revisions, Rows, State, Target};
+use snapshot::{InitialCluster, InitialMember, Revisions, Rows, StagingDir, State, Target};
 use state::{NewCluster, begin_cluster};
 use tokio::task::spawn_blocking;
 
@@ -256,13 +256,14 @@ fn write_replayed(
     output: &Output,
     restored: Restored,
 ) -> anyhow::Result<Restored> {
-    let write_state = |member_dir: &Path, new: &NewCluster| {
+    let write_state = |staging: &StagingDir<'_>, new: &NewCluster| {
+        staging.check_free_space(0)?;
         let begin = || {
             let revision = begin_cluster(Arc::clone(engine), &new.members, new.applied, new.bump)?;
-            Engines::of_member(member_dir).adopt(engine, new.applied.index)?;
+            Engines::of_member(staging.member_dir()).adopt(engine, new.applied.index)?;
             anyhow::Ok(revision)
         };
-        begin().map_err(|error| io::Error::other(format_error(&error)))
+        begin().map_err(|error| snapshot::Error::Rows(format_error(&error)))
     };
     let rows = engine.snapshot()?;
     write_output(

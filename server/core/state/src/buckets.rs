@@ -125,18 +125,6 @@ impl<E: fmt::Display> fmt::Display for CopyError<E> {
 
 impl<E: fmt::Display + fmt::Debug> std::error::Error for CopyError<E> {}
 
-impl<E> CopyError<CopyError<E>> {
-    /// Flattens the error of a sink that forwards its rows to another sink.
-    pub fn flatten(self) -> CopyError<E> {
-        match self {
-            Self::SinkOrSource(error) => error,
-            Self::Store(error) => CopyError::Store(error),
-            Self::Bucket(name) => CopyError::Bucket(name),
-            Self::Newer { row, version } => CopyError::Newer { row, version },
-        }
-    }
-}
-
 impl<E> From<mvcc::Error> for CopyError<E> {
     fn from(error: mvcc::Error) -> Self {
         Self::Store(error)
@@ -320,7 +308,9 @@ fn check_bucket_names<B: BucketSource>(source: &B) -> Result<(), CopyError<B::Er
 }
 
 /// All rows of the bucket `meta`.
-fn read_meta<B: BucketSource>(source: &B) -> Result<Vec<(Bytes, Bytes)>, CopyError<B::Error>> {
+pub(crate) fn read_meta<B: BucketSource>(
+    source: &B,
+) -> Result<Vec<(Bytes, Bytes)>, CopyError<B::Error>> {
     let mut meta = Vec::new();
     for row in source.rows(b"meta").map_err(CopyError::SinkOrSource)? {
         let (key, value) = row.map_err(CopyError::SinkOrSource)?;

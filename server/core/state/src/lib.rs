@@ -58,7 +58,7 @@ pub use machine::{
 };
 pub use members::{Member, MemberChange, Members};
 pub use mvcc::is_read_only;
-pub use new_cluster::{NewCluster, RestorePass};
+pub use new_cluster::{NewCluster, Rewritten};
 pub use older_release::ForRelease;
 pub use persisted::{Persisted, applied_of, cluster_version_of, persisted};
 pub use recovery::{begin_cluster, continue_alone};

@@ -1,19 +1,17 @@
 //! Rewrites etcd's buckets for a new cluster, as `etcdutl snapshot restore` does: it replaces the members and the log
 //! position.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use mvcc::{Revision, RowKey, SCHEDULED_COMPACT};
+use mvcc::{Family, Revision, RowKey, SCHEDULED_COMPACT};
 
 use crate::{
-    BucketSink, CopyError,
+    BucketRow, BucketSource, CopyError,
+    buckets::read_meta,
     machine::{Applied, CONF_STATE_KEY, CONSISTENT_INDEX_KEY, TERM_KEY},
     members::{Members, conf_state_json},
 };
-
-/// Maximum number of rows of `meta`, which are all held in memory. etcd has seven.
-const MAX_META_ROWS: usize = 1000;
 
 /// What the new cluster begins with, besides the keys, leases and users of the old one.
 #[derive(Clone, Debug)]
@@ -30,205 +28,95 @@ pub struct NewCluster {
     pub mark_compacted: bool,
 }
 
-/// Buckets that are written even if the source has none, in the order of their names.
-const REQUIRED_BUCKETS: [Bucket; 4] = [
-    Bucket::Key,
-    Bucket::Members,
-    Bucket::MembersRemoved,
-    Bucket::Meta,
-];
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Bucket {
-    Key,
-    Members,
-    MembersRemoved,
-    Meta,
-    /// Any other bucket. It is copied unchanged.
-    Other,
+/// The buckets of a new cluster's first state.
+pub struct Rewritten<'a, B> {
+    /// The newest revision; 0 if there never was a key.
+    pub revision: i64,
+    old: &'a B,
+    /// By the names of their buckets. They follow the old rows of `key`, and replace those of any other bucket.
+    new_rows: BTreeMap<&'static [u8], Rows>,
 }
 
-impl Bucket {
-    const fn name(self) -> &'static str {
-        match self {
-            Self::Key => "key",
-            Self::Members => "members",
-            Self::MembersRemoved => "members_removed",
-            Self::Meta => "meta",
-            Self::Other => "",
-        }
-    }
-}
+type Rows = BTreeMap<Bytes, Bytes>;
 
 impl NewCluster {
-    /// Returns a sink that receives the buckets of the old state, and writes those of the new state to `sink`. Call
-    /// [`RestorePass::finish`] after the last row.
-    pub fn rewriting_sink<'a, K: BucketSink>(&'a self, sink: &'a mut K) -> RestorePass<'a, K> {
-        RestorePass {
-            new_cluster: self,
-            sink,
-            bucket: Bucket::Other,
-            pending_buckets: &REQUIRED_BUCKETS,
-            newest_revision: 0,
-            meta: BTreeMap::new(),
-        }
-    }
-}
-
-/// One pass that rewrites the rows for a new cluster. It is deterministic: the same input gives the same output.
-pub struct RestorePass<'a, K> {
-    new_cluster: &'a NewCluster,
-    sink: &'a mut K,
-    /// The bucket whose rows are being received.
-    bucket: Bucket,
-    /// The buckets of `REQUIRED_BUCKETS` that have not been written to `sink` yet.
-    pending_buckets: &'static [Bucket],
-    /// The newest revision so far; 0 without keys.
-    newest_revision: i64,
-    /// The rows of `meta`, held back until the bucket ends so that some can be replaced.
-    meta: BTreeMap<Bytes, Bytes>,
-}
-
-impl<K: BucketSink> BucketSink for RestorePass<'_, K> {
-    type Error = CopyError<K::Error>;
-
-    fn begin_bucket(&mut self, name: &str) -> Result<(), Self::Error> {
-        self.end_bucket()?;
-        // Buckets must be written in order. So first write the required ones that sort before `name`, which the source
-        // lacks. If `name` itself is required, begin it and return.
-        while let Some((next, rest)) = self.pending_buckets.split_first()
-            && next.name() <= name
-        {
-            self.pending_buckets = rest;
-            self.begin_required_bucket(*next)?;
-            if next.name() == name {
-                return Ok(());
-            }
-            self.end_bucket()?;
-        }
-        self.bucket = Bucket::Other;
-        self.sink
-            .begin_bucket(name)
-            .map_err(CopyError::SinkOrSource)
-    }
-
-    fn add_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Self::Error> {
-        match self.bucket {
-            // The old members are dropped. `end_bucket` writes the new ones.
-            Bucket::Members | Bucket::MembersRemoved => return Ok(()),
-            Bucket::Meta => {
-                if self.meta.len() == MAX_META_ROWS {
-                    return Err(invalid_row_error(
-                        "meta",
-                        key,
-                        "its bucket has too many rows",
-                    ));
-                }
-                let key = Bytes::copy_from_slice(key);
-                let value = Bytes::copy_from_slice(value);
-                self.meta.insert(key, value);
-                return Ok(());
-            }
-            Bucket::Key => match RowKey::decode(key) {
-                Some(row) => self.newest_revision = row.revision.main,
-                None => return Err(invalid_row_error("key", key, "it is no revision")),
-            },
-            Bucket::Other => {}
-        }
-        self.sink
-            .add_row(key, value)
-            .map_err(CopyError::SinkOrSource)
-    }
-}
-
-impl<K: BucketSink> RestorePass<'_, K> {
-    /// Ends the last bucket. Returns the newest revision; 0 if there never was a key.
+    /// The buckets of `old`, as the new cluster begins with them.
     ///
     /// # Errors
-    /// An error of the sink, or a revision that is too large.
-    pub fn finish(mut self) -> Result<i64, CopyError<K::Error>> {
-        self.end_bucket()?;
-        while let Some((next, rest)) = self.pending_buckets.split_first() {
-            self.pending_buckets = rest;
-            self.begin_required_bucket(*next)?;
-            self.end_bucket()?;
-        }
-        Ok(self.newest_revision)
-    }
-
-    fn begin_required_bucket(&mut self, bucket: Bucket) -> Result<(), CopyError<K::Error>> {
-        self.bucket = bucket;
-        self.sink
-            .begin_bucket(bucket.name())
-            .map_err(CopyError::SinkOrSource)
-    }
-
-    /// Ends the current bucket by writing the rows that the new cluster adds to it or replaces in it.
-    fn end_bucket(&mut self) -> Result<(), CopyError<K::Error>> {
-        let rows = match self.bucket {
-            Bucket::Key => self.revision_bump_row()?,
-            Bucket::Members => {
-                let members = self.new_cluster.members.iter();
-                // The keys are unpadded hexadecimal IDs. Collecting into a `BTreeMap` sorts them as bytes.
-                members.map(|member| member.row()).collect()
+    /// An error of the source, a row that etcd does not write, or a revision that is too large.
+    pub fn rewrite<'a, B: BucketSource>(
+        &self,
+        old: &'a B,
+    ) -> Result<Rewritten<'a, B>, CopyError<B::Error>> {
+        let last_row = old.rows(b"key").and_then(|rows| rows.last().transpose());
+        let newest = match last_row.map_err(CopyError::SinkOrSource)? {
+            Some((key, _)) => {
+                let row = RowKey::decode(&key).ok_or_else(|| key_error(&key, "it is no revision"));
+                row?.revision.main
             }
-            Bucket::Meta => self.changed_meta(),
-            Bucket::MembersRemoved | Bucket::Other => BTreeMap::new(),
+            None => 0,
         };
-        self.bucket = Bucket::Other;
-        for (key, value) in rows {
-            self.sink
-                .add_row(&key, &value)
-                .map_err(CopyError::SinkOrSource)?;
-        }
-        Ok(())
-    }
-
-    /// A row with an empty value at the bumped revision, which makes that the newest one. No row if `bump` is 0.
-    fn revision_bump_row(&mut self) -> Result<BTreeMap<Bytes, Bytes>, CopyError<K::Error>> {
-        if self.new_cluster.bump == 0 {
-            return Ok(BTreeMap::new());
-        }
-        let bumped = self
-            .newest_revision
-            .checked_add_unsigned(self.new_cluster.bump);
-        let Some(bumped) = bumped.filter(|revision| *revision < i64::MAX) else {
-            let key = Revision::start(self.newest_revision).encode();
-            return Err(invalid_row_error(
-                "key",
+        let revision = newest.checked_add_unsigned(self.bump);
+        let Some(revision) = revision.filter(|revision| *revision < i64::MAX) else {
+            let key = Revision::start(newest).encode();
+            return Err(key_error(
                 &key,
                 "the newest revision cannot rise by so much",
             ));
         };
-        self.newest_revision = bumped;
-        let row = (Revision::start(bumped).encode(), Bytes::new());
-        Ok(BTreeMap::from([row]))
+
+        // A row with an empty value makes its revision the newest one.
+        let bump_row = (self.bump > 0).then(|| (Revision::start(revision).encode(), Bytes::new()));
+        let members = self.members.iter().map(|member| member.row());
+        let new_rows = [
+            (Family::Key, Rows::from_iter(bump_row)),
+            (Family::Members, members.collect()),
+            (Family::MembersRemoved, Rows::new()),
+            (Family::Meta, self.changed_meta(read_meta(old)?, revision)),
+        ];
+        let new_rows = new_rows.map(|(family, rows)| (family.name().as_bytes(), rows));
+        Ok(Rewritten {
+            revision,
+            old,
+            new_rows: new_rows.into(),
+        })
     }
 
     /// The rows of `meta` with the new cluster's log position and membership, and its compaction if one is requested.
-    fn changed_meta(&mut self) -> BTreeMap<Bytes, Bytes> {
-        let mut meta = std::mem::take(&mut self.meta);
+    fn changed_meta(&self, old: Vec<(Bytes, Bytes)>, revision: i64) -> Rows {
+        let mut meta = Rows::from_iter(old);
         let mut put = |key: &'static [u8], value| meta.insert(Bytes::from_static(key), value);
         let encode_number = |number: u64| Bytes::copy_from_slice(&number.to_be_bytes());
-        let NewCluster {
-            members, applied, ..
-        } = self.new_cluster;
-        put(CONSISTENT_INDEX_KEY, encode_number(applied.index));
-        put(TERM_KEY, encode_number(applied.term));
-        put(CONF_STATE_KEY, conf_state_json(&members.conf_state()));
-        if self.new_cluster.mark_compacted && self.newest_revision > 0 {
-            put(
-                SCHEDULED_COMPACT,
-                Revision::start(self.newest_revision).encode(),
-            );
+        put(CONSISTENT_INDEX_KEY, encode_number(self.applied.index));
+        put(TERM_KEY, encode_number(self.applied.term));
+        put(CONF_STATE_KEY, conf_state_json(&self.members.conf_state()));
+        if self.mark_compacted && revision > 0 {
+            put(SCHEDULED_COMPACT, Revision::start(revision).encode());
         }
         meta
     }
 }
 
-fn invalid_row_error<E>(bucket: &'static str, key: &[u8], reason: &str) -> CopyError<E> {
+impl<B: BucketSource> BucketSource for Rewritten<'_, B> {
+    type Error = B::Error;
+
+    fn buckets(&self) -> Result<Vec<Vec<u8>>, B::Error> {
+        let mut names = BTreeSet::from_iter(self.old.buckets()?);
+        names.extend(self.new_rows.keys().map(|name| name.to_vec()));
+        Ok(names.into_iter().collect())
+    }
+
+    fn rows(&self, bucket: &[u8]) -> Result<impl Iterator<Item = BucketRow<B::Error>>, B::Error> {
+        let new_rows = self.new_rows.get(bucket).cloned();
+        let old_rows = (new_rows.is_none() || bucket == b"key").then(|| self.old.rows(bucket));
+        let old_rows = old_rows.transpose()?.into_iter().flatten();
+        Ok(old_rows.chain(new_rows.into_iter().flatten().map(Ok)))
+    }
+}
+
+fn key_error<E>(key: &[u8], reason: &str) -> CopyError<E> {
     CopyError::Store(mvcc::Error::Foreign {
-        bucket,
+        bucket: "key",
         key: Bytes::copy_from_slice(key),
         reason: reason.to_owned(),
     })
@@ -245,23 +133,22 @@ mod tests {
     type BucketList = Vec<(String, Vec<(Vec<u8>, Vec<u8>)>)>;
     type SourceBuckets<'a> = [(&'a str, Vec<(Vec<u8>, &'a [u8])>)];
 
-    #[derive(Default)]
-    struct RecordingSink {
-        buckets: BucketList,
-    }
+    struct Source<'a>(&'a SourceBuckets<'a>);
 
-    impl BucketSink for RecordingSink {
+    impl BucketSource for Source<'_> {
         type Error = Infallible;
 
-        fn begin_bucket(&mut self, name: &str) -> Result<(), Infallible> {
-            self.buckets.push((name.to_owned(), Vec::new()));
-            Ok(())
+        fn buckets(&self) -> Result<Vec<Vec<u8>>, Infallible> {
+            Ok(self.0.iter().map(|(name, _)| Vec::from(*name)).collect())
         }
 
-        fn add_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Infallible> {
-            let (_, rows) = self.buckets.last_mut().unwrap();
-            rows.push((key.to_vec(), value.to_vec()));
-            Ok(())
+        fn rows(
+            &self,
+            bucket: &[u8],
+        ) -> Result<impl Iterator<Item = BucketRow<Infallible>>, Infallible> {
+            let found = self.0.iter().find(|(name, _)| name.as_bytes() == bucket);
+            let rows = found.into_iter().flat_map(|(_, rows)| rows);
+            Ok(rows.map(|(key, value)| Ok((key.clone().into(), value.to_vec().into()))))
         }
     }
 
@@ -284,16 +171,16 @@ mod tests {
         new_cluster: &NewCluster,
         buckets: &SourceBuckets<'_>,
     ) -> Result<(BucketList, i64), CopyError<Infallible>> {
-        let mut recording_sink = RecordingSink::default();
-        let mut sink = new_cluster.rewriting_sink(&mut recording_sink);
-        for (name, rows) in buckets {
-            sink.begin_bucket(name)?;
-            for (key, value) in rows {
-                sink.add_row(key, value)?;
-            }
-        }
-        let newest_revision = sink.finish()?;
-        Ok((recording_sink.buckets, newest_revision))
+        let source = Source(buckets);
+        let new = new_cluster.rewrite(&source)?;
+        let read = |name: Vec<u8>| {
+            let rows = new.rows(&name).unwrap().flatten();
+            let rows = rows.map(|(key, value)| (key.to_vec(), value.to_vec()));
+            let rows = rows.collect();
+            (String::from_utf8(name).unwrap(), rows)
+        };
+        let buckets = new.buckets().unwrap().into_iter().map(read);
+        Ok((buckets.collect(), new.revision))
     }
 
     fn revision_key(main: i64) -> Vec<u8> {
@@ -314,7 +201,7 @@ mod tests {
             ("members_removed", vec![(b"8".to_vec(), b"removed")]),
             (
                 "meta",
-                vec![(b"confState".to_vec(), b"old"), (b"x".to_vec(), b"kept")],
+                vec![(b"confState".to_vec(), b"{}"), (b"x".to_vec(), b"kept")],
             ),
             ("test", vec![]),
         ];

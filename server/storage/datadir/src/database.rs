@@ -17,6 +17,11 @@ use state::{Applied, BucketRow, BucketSource, Members, Version};
 
 use crate::{engine_files, failure::Damaged};
 
+/// The buffers of a restore's engine are those of a member with this limit of its memory.
+const RESTORE_MEMORY_LIMIT: u64 = 512 << 20;
+/// Its block cache is small, because a restore reads most rows only once.
+const RESTORE_CACHE_BYTES: usize = 16 << 20;
+
 /// Computes the page layout of a state from the lengths of its rows.
 ///
 /// # Errors
@@ -70,6 +75,11 @@ impl Engines {
         self
     }
 
+    /// [`Engines::fit`] for a command that restores a state.
+    pub fn fit_to_restore(self) -> Self {
+        (self.fit(Some(RESTORE_MEMORY_LIMIT))).with_cache(RESTORE_CACHE_BYTES)
+    }
+
     /// The limits of the engines.
     pub fn options(&self) -> &engine::Options {
         &self.options
@@ -97,6 +107,17 @@ impl Engines {
         let engine = self.build_from(source.applied.index, source)?;
         engine.make_current()?;
         Ok(engine)
+    }
+
+    /// Like [`Engines::import`], from rows whose last entry is `index`. It closes the engine.
+    pub(crate) fn import_rows(
+        &self,
+        index: u64,
+        rows: &impl BucketSource<Error = bolt::Error>,
+    ) -> anyhow::Result<()> {
+        let engine = RocksEngine::build(&self.folder, index, &self.options)?;
+        state::import(&engine, rows)?;
+        Ok(engine.make_current()?)
     }
 
     /// Deletes the current engine and builds a new one from `source`, or an empty one without a source. The caller

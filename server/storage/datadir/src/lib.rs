@@ -17,6 +17,7 @@ mod identity;
 mod paths;
 pub mod received;
 mod received_file;
+mod restore;
 pub mod role;
 
 pub use copy::{check_disk, ignore_missing, prepare_log_folder, staged, with_password};
@@ -25,3 +26,4 @@ pub use folders::{create_private_folder, folder_of, free_bytes, sync_folder, wri
 pub use identity::{read_identity, read_small_file};
 pub use paths::{DataPaths, LOG, has_data, has_log, owner, segment_bytes};
 pub use received_file::{ReceivedFile, SaveError, SavedSnapshot};
+pub use restore::restore_snapshot;

@@ -5,7 +5,7 @@ use std::io::{self, BufWriter, Write};
 use aws_lc_rs::digest;
 use bolt::{Plan, Planner, Writer};
 use mvcc::{Family, Read, View};
-use state::{BucketSink, CopyError};
+use state::{BucketSink, BucketSource, CopyError, Rewritten};
 
 /// The longest key in bucket `key`: a revision of 17 bytes and the mark of a tombstone.
 const MAX_ROW_KEY_BYTES: usize = 18;
@@ -32,6 +32,33 @@ impl<S: Read> Rows for State<'_, S> {
     fn copy_to<K: BucketSink>(&self, sink: &mut K) -> Result<(), CopyError<K::Error>> {
         state::export(self.0, sink)
     }
+}
+
+impl<B: BucketSource<Error = bolt::Error>> Rows for Rewritten<'_, B> {
+    fn copy_to<K: BucketSink>(&self, sink: &mut K) -> Result<(), CopyError<K::Error>> {
+        copy_buckets(self, sink)
+    }
+}
+
+/// [`Rows::copy_to`] for the buckets of a database file.
+pub(crate) fn copy_buckets<K: BucketSink>(
+    source: &impl BucketSource<Error = bolt::Error>,
+    sink: &mut K,
+) -> Result<(), CopyError<K::Error>> {
+    let damaged = |error: bolt::Error| mvcc::Error::Damaged(error.to_string());
+    for bucket in source.buckets().map_err(damaged)? {
+        let Ok(name) = std::str::from_utf8(&bucket) else {
+            let name = String::from_utf8_lossy(&bucket).into_owned();
+            return Err(CopyError::Bucket(name));
+        };
+        sink.begin_bucket(name).map_err(CopyError::SinkOrSource)?;
+        for row in source.rows(&bucket).map_err(damaged)? {
+            let (key, value) = row.map_err(damaged)?;
+            sink.add_row(&key, &value)
+                .map_err(CopyError::SinkOrSource)?;
+        }
+    }
+    Ok(())
 }
 
 /// Lays out a database file from the lengths of the rows.

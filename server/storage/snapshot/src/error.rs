@@ -2,6 +2,8 @@
 
 use std::{io, path::PathBuf};
 
+use state::CopyError;
+
 /// Why a snapshot cannot be read or restored. A failed restore leaves its target unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -69,5 +71,11 @@ impl Error {
             path,
             source,
         }
+    }
+}
+
+impl From<CopyError<bolt::Error>> for Error {
+    fn from(error: CopyError<bolt::Error>) -> Self {
+        Self::Rows(error.to_string())
     }
 }

@@ -6,7 +6,7 @@
 //!
 //! Must never know: flags, sockets, engines, async runtimes, where a snapshot comes from.
 //!
-//! Start reading in `snapshot.rs` (reads and checks a file) and `database.rs` (writes one), then [`restore`] and
+//! Start reading in `snapshot.rs` (reads and checks a file) and `database.rs` (writes one), then [`restore_with`] and
 //! `target.rs` (creates the data directory). `status.rs` counts and hashes the content of a snapshot.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
@@ -20,15 +20,14 @@ mod target;
 #[cfg(test)]
 mod tests;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 pub use database::{Rows, State, plan, plan_by_size, write, write_with_checksum};
 pub use error::Error;
 pub use snapshot::{Snapshot, has_intact_sum};
 use state::{Applied, Member, Members, NewCluster, ids};
 pub use status::Status;
-use target::StagingDir;
-pub use target::{STAGING_DIR, read_snap, write_log, write_snap};
+pub use target::{STAGING_DIR, StagingDir, read_snap, write_log, write_snap};
 use wal::Metadata;
 
 /// The raft term at which a restored cluster begins.
@@ -87,63 +86,30 @@ pub struct Restored {
     pub revision: i64,
 }
 
-/// Creates a data directory from `database`, which is a snapshot or an etcd's `member/snap/db`. Both etcd 3.7 and Cairn
-/// can start on the new directory.
+/// Creates a data directory with etcd's database. Both etcd and Cairn can start on it.
 ///
-/// The snapshot is checked first: against its SHA-256 if it has one, otherwise page by page. The directory gets its
-/// content with one rename, after everything is durable. After an interruption, call this again: it removes the
-/// leftovers of the interrupted call.
+/// # Errors
+/// See [`restore_with`].
+pub fn restore_for_etcd(
+    snapshot: &Snapshot,
+    cluster: &InitialCluster,
+    revisions: &Revisions,
+    target: &Target,
+) -> Result<Restored, Error> {
+    restore_with(cluster, revisions, target, |staging, new_cluster| {
+        staging.write_database(snapshot, new_cluster)
+    })
+}
+
+/// Creates a data directory. `write_state` durably puts the state of the new cluster into the member's folder, and
+/// returns its revision.
+///
+/// The directory gets its content with one rename, after everything is durable. After an interruption, call this again:
+/// it removes the leftovers of the interrupted call.
 ///
 /// # Errors
 /// What is wrong and what to do. The target is unchanged.
-pub fn restore(
-    database: &Path,
-    cluster: &InitialCluster,
-    revisions: &Revisions,
-    target: &Target,
-) -> Result<Restored, Error> {
-    // The arguments are checked first, because verifying the snapshot reads the whole file.
-    cluster.validate_and_derive_ids()?;
-    target.check()?;
-    let snapshot = Snapshot::open(database)?;
-    snapshot.verify()?;
-    restore_rows(&snapshot, cluster, revisions, target)
-}
-
-/// Like [`restore`], but from any source of rows. The rows are read twice, so they must not change meanwhile.
-///
-/// # Errors
-/// The same as for [`restore`].
-pub fn restore_rows<R: Rows>(
-    rows: &R,
-    cluster: &InitialCluster,
-    revisions: &Revisions,
-    target: &Target,
-) -> Result<Restored, Error> {
-    stage(cluster, revisions, target, |staging, new_cluster| {
-        staging.write_database(rows, new_cluster)
-    })
-}
-
-/// Like [`restore_rows`], for a state that only Cairn can start on. `write_state` durably puts the state of the new
-/// cluster into the member's folder, and returns its revision.
-///
-/// # Errors
-/// The same as for [`restore`].
 pub fn restore_with(
-    cluster: &InitialCluster,
-    revisions: &Revisions,
-    target: &Target,
-    write_state: impl FnOnce(&Path, &NewCluster) -> std::io::Result<i64>,
-) -> Result<Restored, Error> {
-    stage(cluster, revisions, target, |staging, new_cluster| {
-        staging.check_free_space(0)?;
-        let folder = staging.member_dir();
-        write_state(folder, new_cluster).map_err(Error::disk("write to", folder))
-    })
-}
-
-fn stage(
     cluster: &InitialCluster,
     revisions: &Revisions,
     target: &Target,

@@ -5,13 +5,17 @@ use std::{
     io::{self, ErrorKind},
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 use aws_lc_rs::digest;
 use bolt::Database;
 use state::{BucketRow, BucketSink, BucketSource, CopyError};
 
-use crate::{Error, Rows, compressed::decompress};
+use crate::{Error, Rows, compressed::decompress, database::copy_buckets};
 
 /// The size of a SHA-256, and the smallest page size. With these, etcd's tools infer from a file's length whether it
 /// has a checksum.
@@ -33,6 +37,7 @@ pub struct Snapshot {
     file: File,
     bytes: u64,
     database: Database<File>,
+    stop: Arc<AtomicBool>,
 }
 
 impl Snapshot {
@@ -91,7 +96,13 @@ impl Snapshot {
             file,
             bytes,
             database,
+            stop: Arc::default(),
         })
+    }
+
+    /// Lets the reading of rows fail once `stop` is set, so that an interrupted restore cleans up.
+    pub fn until(self, stop: Arc<AtomicBool>) -> Self {
+        Self { stop, ..self }
     }
 
     /// The size of the file, without compression.
@@ -158,20 +169,7 @@ impl Snapshot {
 
 impl Rows for Snapshot {
     fn copy_to<K: BucketSink>(&self, sink: &mut K) -> Result<(), CopyError<K::Error>> {
-        let damaged = |error: bolt::Error| mvcc::Error::Damaged(error.to_string());
-        for bucket in self.database.buckets().map_err(damaged)? {
-            let Ok(name) = std::str::from_utf8(&bucket) else {
-                let name = String::from_utf8_lossy(&bucket).into_owned();
-                return Err(CopyError::Bucket(name));
-            };
-            sink.begin_bucket(name).map_err(CopyError::SinkOrSource)?;
-            for row in self.database.rows(&bucket).map_err(damaged)? {
-                let (key, value) = row.map_err(damaged)?;
-                sink.add_row(&key, &value)
-                    .map_err(CopyError::SinkOrSource)?;
-            }
-        }
-        Ok(())
+        copy_buckets(self, sink)
     }
 }
 
@@ -186,7 +184,34 @@ impl BucketSource for Snapshot {
         &self,
         bucket: &[u8],
     ) -> Result<impl Iterator<Item = BucketRow<bolt::Error>>, bolt::Error> {
-        self.database.rows(bucket)
+        Ok(StoppableRows {
+            rows: self.database.rows(bucket)?,
+            stop: &self.stop,
+        })
+    }
+}
+
+/// The rows of a bucket. Each is an error once `stop` is set.
+struct StoppableRows<'a> {
+    rows: bolt::Rows<'a, File>,
+    stop: &'a AtomicBool,
+}
+
+impl Iterator for StoppableRows<'_> {
+    type Item = BucketRow<bolt::Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let row = self.rows.next()?;
+        if self.stop.load(Relaxed) {
+            let (action, source) = ("read on", ErrorKind::Interrupted.into());
+            return Some(Err(bolt::Error::Io { action, source }));
+        }
+        Some(row)
+    }
+
+    /// Reads only the pages on the path to that row.
+    fn last(self) -> Option<Self::Item> {
+        self.rows.last()
     }
 }
 

@@ -17,7 +17,7 @@ use state::{Applied, BucketSink, CopyError, Members, NewCluster};
 use wal::{Metadata, OsVfs, SnapshotMark, Vfs, Wal};
 
 use crate::{
-    Error, Rows, Target,
+    Error, Rows, Snapshot, Target,
     database::{DatabasePlanner, DatabaseWriter},
 };
 
@@ -154,7 +154,7 @@ fn list_names(folder: &Path) -> Result<Vec<std::ffi::OsString>, Error> {
 }
 
 /// A data directory under construction. If it is dropped before it is complete, it removes everything that it created.
-pub(crate) struct StagingDir<'a> {
+pub struct StagingDir<'a> {
     target: &'a Target,
     vfs: Arc<OsVfs>,
     /// The temporary name of `member/`, which is renamed when it is complete.
@@ -172,7 +172,7 @@ pub(crate) struct StagingDir<'a> {
 
 impl<'a> StagingDir<'a> {
     /// Creates and locks the staging folder, and removes the leftovers of an interrupted restore.
-    pub fn begin(target: &'a Target) -> Result<Self, Error> {
+    pub(crate) fn begin(target: &'a Target) -> Result<Self, Error> {
         let vfs = Arc::new(OsVfs::new());
         let staged_member_dir = target.data_dir.join(STAGING_DIR);
         let created_data_dir = !target.data_dir.exists();
@@ -225,7 +225,7 @@ impl<'a> StagingDir<'a> {
     }
 
     /// Writes the state, the `.snap` file and the WAL, then renames them into place. Returns the newest revision.
-    pub fn write_and_install(
+    pub(crate) fn write_and_install(
         mut self,
         write_state: impl FnOnce(&Self, &NewCluster) -> Result<i64, Error>,
         new_cluster: &NewCluster,
@@ -277,27 +277,31 @@ impl<'a> StagingDir<'a> {
     }
 
     /// Writes the database in two passes, one to plan its layout and one to fill it. Returns the newest revision.
-    pub fn write_database<R: Rows>(
+    pub(crate) fn write_database(
         &self,
-        rows: &R,
+        snapshot: &Snapshot,
         new_cluster: &NewCluster,
     ) -> Result<i64, Error> {
+        let rows = new_cluster.rewrite(snapshot)?;
         let path = &self.staged_member_dir.join(SNAP_DIR).join("db");
         let failed = |source| Error::disk("write", path)(source);
         let mut planner = DatabasePlanner::begin();
-        copy_rows(rows, new_cluster, &mut planner, path)?;
+        copy_rows(&rows, &mut planner, path)?;
         let plan = planner.finish().map_err(failed)?;
         self.check_free_space(plan.file_bytes())?;
         let file = create_private_file(path).map_err(failed)?;
         let buffer = BufWriter::with_capacity(BUFFER_BYTES, &file);
         let mut writer = DatabaseWriter::begin(plan, buffer).map_err(failed)?;
-        let revision = copy_rows(rows, new_cluster, &mut writer, path)?;
+        copy_rows(&rows, &mut writer, path)?;
         writer.finish().map_err(failed)?;
         file.sync_all().map_err(failed)?;
-        Ok(revision)
+        Ok(rows.revision)
     }
 
     /// Checks that the database and the log will fit, before anything fills the disk.
+    ///
+    /// # Errors
+    /// They will not.
     pub fn check_free_space(&self, database_bytes: u64) -> Result<(), Error> {
         let free_in = |folder: &Path| {
             self.vfs
@@ -383,23 +387,18 @@ impl Drop for StagingDir<'_> {
     }
 }
 
-/// Copies the rows to `sink`, rewritten for the new cluster. Returns the newest revision. `path` is only for errors.
-fn copy_rows<R: Rows, K: BucketSink<Error = bolt::Error>>(
-    rows: &R,
-    new_cluster: &NewCluster,
+/// Copies the rows to `sink`. `path` is only for errors.
+fn copy_rows<K: BucketSink<Error = bolt::Error>>(
+    rows: &impl Rows,
     sink: &mut K,
     path: &Path,
-) -> Result<i64, Error> {
-    let failed = |error: CopyError<bolt::Error>| match error {
+) -> Result<(), Error> {
+    rows.copy_to(sink).map_err(|error| match error {
         CopyError::SinkOrSource(bolt::Error::Io { source, .. }) => {
             Error::disk("write", path)(source)
         }
-        error => Error::Rows(error.to_string()),
-    };
-    let mut rewriting_sink = new_cluster.rewriting_sink(sink);
-    rows.copy_to(&mut rewriting_sink)
-        .map_err(|error| failed(error.flatten()))?;
-    rewriting_sink.finish().map_err(failed)
+        error => error.into(),
+    })
 }
 
 /// Removes a file or a whole folder. It is no error if the path does not exist.

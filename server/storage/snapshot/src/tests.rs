@@ -5,6 +5,15 @@ use state::Machine;
 
 use super::*;
 
+fn restore(
+    database: &Path,
+    cluster: &InitialCluster,
+    revisions: &Revisions,
+    target: &Target,
+) -> Result<Restored, Error> {
+    restore_for_etcd(&Snapshot::open(database)?, cluster, revisions, target)
+}
+
 fn initial_cluster() -> InitialCluster {
     let member = |name: &str, url: &str| InitialMember {
         name: name.to_owned(),

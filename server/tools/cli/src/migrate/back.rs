@@ -100,7 +100,7 @@ pub(super) async fn run(source: &Client, release: &str, file: &Path) -> anyhow::
     };
     print(&format!(
         "Saved revision {revision} as {} for etcd {}. The cluster stays fenced.\n\
-         Stop all its members. Then create each etcd's data with 'cairn snapshot restore', and start them.\n\
+         Stop all its members. Then create each etcd's data with 'cairn snapshot restore --for-etcd', and start them.\n\
          To go on with this cluster instead, run 'cairn migrate abort --force'.",
         file.display(),
         release.major_minor()

@@ -55,6 +55,8 @@ pub struct SnapshotRestore {
     pub bump_revision: u64,
     /// Whether history up to the new revision is marked as compacted.
     pub mark_compacted: bool,
+    /// Whether the directory gets etcd's database instead of an engine.
+    pub is_for_etcd: bool,
 }
 
 /// The placeholder for the file in usage texts.
@@ -126,6 +128,10 @@ pub(crate) const COMMANDS: GroupSpec = GroupSpec {
                     "How much to increase the latest revision after restore",
                 ),
                 text_flag("data-dir", "Path to the output data directory"),
+                bool_flag(
+                    "for-etcd",
+                    "Create a directory that etcd starts on too. Cairn's first start on it takes longer",
+                ),
                 text_flag(
                     "initial-advertise-peer-urls",
                     "List of this member's peer URLs to advertise to the rest of the cluster",
@@ -193,6 +199,7 @@ pub(crate) fn parse(args: Vec<String>, env: &Environment) -> Result<Snapshot, Ea
             skip_hash_check: matches.bool("skip-hash-check"),
             bump_revision: matches.integer("bump-revision").unsigned_abs(),
             mark_compacted: matches.bool("mark-compacted"),
+            is_for_etcd: matches.bool("for-etcd"),
         })),
     };
 

@@ -11,8 +11,7 @@ use std::{
 use anyhow::{anyhow, ensure};
 use config::Config;
 use process::command::{BAD_ARGUMENTS, CommandError, SIGNALED, wait_for_signal};
-use snapshot::{InitialCluster, InitialMember, Revisions, Rows, Snapshot, Target};
-use state::{BucketSink, CopyError};
+use snapshot::{InitialCluster, InitialMember, Revisions, Snapshot, Target};
 use tokio::{select, task::spawn_blocking};
 
 use super::grammar::SnapshotRestore;
@@ -24,6 +23,7 @@ pub(super) async fn restore(file: &Path, settings: SnapshotRestore) -> Result<()
         skip_hash_check,
         bump_revision: bump,
         mark_compacted,
+        is_for_etcd,
     } = settings;
     if (bump > 0) != mark_compacted {
         // The message begins with etcdutl's text, which misnames the flag `--bump-revision`.
@@ -49,16 +49,17 @@ pub(super) async fn restore(file: &Path, settings: SnapshotRestore) -> Result<()
     let name = initial_cluster.name.clone();
     let data_dir = target.data_dir.clone();
     let mut restoring = spawn_blocking(move || -> anyhow::Result<_> {
-        let rows = InterruptibleSnapshot {
-            snapshot: open_checked(&path, &target.data_dir, skip_hash_check)?,
-            stop: stop_for_thread,
+        let snapshot = open(&path, &target.data_dir, skip_hash_check)?.until(stop_for_thread);
+        let check = || match skip_hash_check {
+            true => snapshot.check_pages(),
+            false => snapshot.verify(),
         };
-        Ok(snapshot::restore_rows(
-            &rows,
-            &initial_cluster,
-            &revisions,
-            &target,
-        )?)
+        Ok(if is_for_etcd {
+            check()?;
+            snapshot::restore_for_etcd(&snapshot, &initial_cluster, &revisions, &target)?
+        } else {
+            datadir::restore_snapshot(&snapshot, check, &initial_cluster, &revisions, &target)?
+        })
     });
 
     let restored = select! {
@@ -67,10 +68,8 @@ pub(super) async fn restore(file: &Path, settings: SnapshotRestore) -> Result<()
             interrupt?;
             // Stop the restore thread and wait for it: it removes its partial output, unless it has just finished.
             stop.store(true, Ordering::Relaxed);
-            return match restoring.await? {
-                Ok(_) => Ok(()),
-                Err(_) => Err(CommandError::new(SIGNALED, "interrupted; nothing was restored")),
-            };
+            let interrupted = |_| CommandError::new(SIGNALED, "interrupted; nothing was restored");
+            restoring.await?.map_err(interrupted)?
         }
     };
 
@@ -81,6 +80,9 @@ pub(super) async fn restore(file: &Path, settings: SnapshotRestore) -> Result<()
         restored.member_id,
         restored.cluster_id
     );
+    if !is_for_etcd {
+        println!("Only Cairn starts on it. For a member that runs etcd, restore with --for-etcd");
+    }
     Ok(())
 }
 
@@ -114,69 +116,19 @@ async fn initial_members(member: &Config) -> anyhow::Result<InitialCluster> {
     })
 }
 
-/// Opens a snapshot and verifies its checksum. With `skip_hash_check`, checks its pages instead.
-fn open_checked(path: &Path, data_dir: &Path, skip_hash_check: bool) -> anyhow::Result<Snapshot> {
+/// Opens a snapshot. It must have a checksum, except with `skip_hash_check`.
+fn open(path: &Path, data_dir: &Path, skip_hash_check: bool) -> anyhow::Result<Snapshot> {
     // The folder for temporary files is often small, and read-only in a container.
     let scratch = data_dir
         .ancestors()
         .find(|folder| folder.is_dir())
         .unwrap_or(Path::new("."));
     let snapshot = Snapshot::open_with_scratch(path, scratch)?;
-    if skip_hash_check {
-        snapshot.check_pages()?
-    } else {
-        ensure!(
-            snapshot.has_sum()?,
-            "snapshot missing hash but --skip-hash-check=false: {} was cut off, or is a copy of a \
-                 member's database. Give --skip-hash-check if it is a copy",
-            path.display()
-        );
-        snapshot.verify()?;
-    }
+    ensure!(
+        skip_hash_check || snapshot.has_sum()?,
+        "snapshot missing hash but --skip-hash-check=false: {} was cut off, or is a copy of a \
+         member's database. Give --skip-hash-check if it is a copy",
+        path.display()
+    );
     Ok(snapshot)
-}
-
-/// A snapshot whose rows end with an error once `stop` is set by a signal, so that the restore cleans up.
-struct InterruptibleSnapshot {
-    snapshot: Snapshot,
-    stop: Arc<AtomicBool>,
-}
-
-impl Rows for InterruptibleSnapshot {
-    fn copy_to<K: BucketSink>(&self, sink: &mut K) -> Result<(), CopyError<K::Error>> {
-        let mut sink = InterruptibleSink {
-            sink,
-            stop: &self.stop,
-        };
-        let copied = self.snapshot.copy_to(&mut sink);
-        copied.map_err(CopyError::flatten)
-    }
-}
-
-/// Passes rows on to `sink` until `stop` is set.
-struct InterruptibleSink<'a, K> {
-    sink: &'a mut K,
-    stop: &'a AtomicBool,
-}
-
-impl<K: BucketSink> BucketSink for InterruptibleSink<'_, K> {
-    type Error = CopyError<K::Error>;
-
-    fn begin_bucket(&mut self, name: &str) -> Result<(), Self::Error> {
-        self.sink
-            .begin_bucket(name)
-            .map_err(CopyError::SinkOrSource)
-    }
-
-    fn add_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Self::Error> {
-        if self.stop.load(Ordering::Relaxed) {
-            // Any error ends the copy. After a signal, `restore` replaces this one with its own message.
-            return Err(CopyError::Store(mvcc::Error::Damaged(
-                "interrupted".to_owned(),
-            )));
-        }
-        self.sink
-            .add_row(key, value)
-            .map_err(CopyError::SinkOrSource)
-    }
 }
