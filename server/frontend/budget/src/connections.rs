@@ -7,12 +7,12 @@ use std::{
         Arc, LazyLock, Weak,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -33,6 +33,9 @@ const MIN_READ_BYTES: usize = 256 << 10;
 const CONNECTIONS_PER_FAIR_ONE: usize = 4;
 /// One of this many connections is closed at once then, because the search for them visits all.
 const CONNECTIONS_PER_CLOSED_ONE: usize = 64;
+/// A new connection has this long for its first call. When a fleet reconnects, its old connections fill all places for a
+/// moment.
+const FIRST_CALL_TIME: Duration = Duration::from_secs(2);
 /// The values of [`Connection::user`] that name no user.
 const NO_USER: u64 = 0;
 const SEVERAL_USERS: u64 = 1;
@@ -105,7 +108,8 @@ pub struct Connection {
     /// The identity of the only user that has called on it.
     user: AtomicU64,
     has_called: AtomicBool,
-
+    /// When it was accepted, or has finished its TLS handshake.
+    opened_at: Mutex<Instant>,
     /// When the last request arrived, also one that is not counted as a call; 0 if none has.
     used_at: AtomicU64,
     /// Its place among the busy connections, which its open calls share.
@@ -155,7 +159,7 @@ impl Budget {
             origin: AtomicU64::new(client.identity),
             user: AtomicU64::new(NO_USER),
             has_called: AtomicBool::new(false),
-
+            opened_at: Mutex::new(Instant::now()),
             used_at: AtomicU64::new(0),
             place: Mutex::default(),
             unread_bytes: AtomicUsize::new(0),
@@ -187,7 +191,7 @@ impl Budget {
     }
 
     /// Call this when no further connection fits. If one identity has a large part of all connections, closes some of
-    /// them that have no open call: first those that were never used, then those that have been idle longest.
+    /// them that are not new and have no open call: first those that were never used, then those that have been idle longest.
     pub fn make_room_for_connection(&self) {
         let open = self.open_connections();
         let total = open.len();
@@ -203,7 +207,12 @@ impl Budget {
         };
 
         let count = most.len();
-        most.retain(|connection| connection.place.lock().strong_count() == 0);
+        most.retain(|connection| {
+            // A response may outlast its call.
+            connection.place.lock().strong_count() == 0
+                && connection.unread_bytes.load(Relaxed) == 0
+                && connection.opened_at.lock().elapsed() >= FIRST_CALL_TIME
+        });
         most.sort_by_cached_key(|connection| connection.used_at.load(Relaxed));
         most.truncate(total.div_ceil(CONNECTIONS_PER_CLOSED_ONE));
         if let Some(first) = most.first() {
@@ -280,6 +289,7 @@ impl Connection {
     /// Records that it uses TLS.
     pub fn count_tls(&self) {
         self.memory.lock().resize(CONNECTION_BYTES + TLS_BYTES);
+        *self.opened_at.lock() = Instant::now();
     }
 
     /// Records the name in its verified certificate.
@@ -535,7 +545,7 @@ mod tests {
         connect(&budget, "other").begin_call(true).await.unwrap();
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn only_a_client_with_many_connections_makes_room() {
         let budget = Budget::unlimited();
         let few: Vec<_> = (0..8).map(|n| connect(&budget, &n.to_string())).collect();
@@ -545,6 +555,9 @@ mod tests {
         let many = [(); 4].map(|()| connect(&budget, "ann"));
         let _stream = many[0].begin_call(true).await;
         many[1].mark_used();
+        budget.make_room_for_connection();
+        assert!(!many.iter().any(is_closed));
+        sleep(FIRST_CALL_TIME).await;
         budget.make_room_for_connection();
         assert_eq!(many.each_ref().map(is_closed), [false, false, true, false]);
         assert!(!few.iter().any(is_closed));

@@ -1,11 +1,11 @@
 //! Handshakes of incoming connections, limited in time and number.
 
-use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr, pin::pin, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::{
     io::{self, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
-    sync::oneshot,
+    sync::{Notify, oneshot},
     time::timeout,
 };
 use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
@@ -24,9 +24,10 @@ const MAX_LINGER_BYTES: u64 = 64 << 10;
 /// The timeout for checking a certificate's SANs against the remote address. It is longer than the handshake timeout,
 /// because lookups through unresponsive name servers take longer than that.
 const SAN_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of concurrent handshakes per listener. A new connection beyond it evicts the oldest handshake. So
-/// silent connections use bounded memory, and cannot lock other clients out.
+/// Maximum number of concurrent handshakes per listener, which bounds their memory. Further connections wait.
 pub(crate) const MAX_HANDSHAKES: usize = 4096;
+/// An address with more of them loses its oldest to a connection from another address, and so cannot lock that out.
+const FAIR_HANDSHAKES: usize = MAX_HANDSHAKES / 4;
 
 /// A connection that was rejected.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -77,6 +78,7 @@ pub struct Acceptor {
     checks_client_sans: bool,
     authenticates_users: bool,
     pending_handshakes: Arc<Mutex<PendingHandshakes>>,
+    handshake_ended: Arc<Notify>,
     handshake_timeout: Duration,
 }
 
@@ -85,32 +87,41 @@ pub struct Acceptor {
 struct PendingHandshakes {
     last_id: u64,
     /// Dropping a sender aborts its handshake.
-    by_id: BTreeMap<u64, oneshot::Sender<()>>,
+    by_id: BTreeMap<u64, (Option<IpAddr>, oneshot::Sender<()>)>,
 }
 
 impl PendingHandshakes {
-    /// Registers a new handshake, and evicts the oldest if the limit is reached. Returns the handshake's ID, and a
-    /// receiver that completes if this handshake is evicted.
-    fn register(&mut self) -> (u64, oneshot::Receiver<()>) {
+    /// Registers a new handshake, unless it must wait. Returns its ID, and a receiver that completes if it is evicted.
+    fn register(&mut self, remote: Option<IpAddr>) -> Option<(u64, oneshot::Receiver<()>)> {
         if self.by_id.len() >= MAX_HANDSHAKES {
+            let mut addresses = self.by_id.values().map(|(address, _)| *address);
+            let oldest = addresses.next().filter(|oldest| *oldest != remote)?;
+            addresses
+                .filter(|other| *other == oldest)
+                .nth(FAIR_HANDSHAKES)?;
             self.by_id.pop_first();
         }
         self.last_id += 1;
         let (abort, eviction) = oneshot::channel();
-        self.by_id.insert(self.last_id, abort);
-        (self.last_id, eviction)
+        self.by_id.insert(self.last_id, (remote, abort));
+        Some((self.last_id, eviction))
     }
 }
 
 /// Keeps a handshake registered until it is dropped.
 struct HandshakeGuard<'a> {
-    pending_handshakes: &'a Mutex<PendingHandshakes>,
+    acceptor: &'a Acceptor,
     id: u64,
 }
 
 impl Drop for HandshakeGuard<'_> {
     fn drop(&mut self) {
-        self.pending_handshakes.lock().by_id.remove(&self.id);
+        self.acceptor
+            .pending_handshakes
+            .lock()
+            .by_id
+            .remove(&self.id);
+        self.acceptor.handshake_ended.notify_one();
     }
 }
 
@@ -123,6 +134,7 @@ impl Acceptor {
             checks_client_sans,
             authenticates_users: false,
             pending_handshakes: Arc::default(),
+            handshake_ended: Arc::default(),
             handshake_timeout: HANDSHAKE_TIMEOUT,
         }
     }
@@ -185,11 +197,15 @@ impl Acceptor {
         stream: S,
         remote: Option<IpAddr>,
     ) -> Result<TlsStream<S>, Rejected> {
-        let (id, eviction) = self.pending_handshakes.lock().register();
-        let _guard = HandshakeGuard {
-            pending_handshakes: &self.pending_handshakes,
-            id,
+        let (id, eviction) = loop {
+            let mut ended = pin!(self.handshake_ended.notified());
+            ended.as_mut().enable();
+            if let Some(registered) = self.pending_handshakes.lock().register(remote) {
+                break registered;
+            }
+            ended.await;
         };
+        let _guard = HandshakeGuard { acceptor: self, id };
         let mut server_name = String::new();
         let mut rejected_certificate = None;
         let mut refused_stream = None;

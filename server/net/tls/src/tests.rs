@@ -644,13 +644,15 @@ async fn oldest_silent_handshake_is_evicted() {
     let client = load_tls(&client_options(&options, Some(client_pair)));
     let acceptor = Acceptor::new(Arc::clone(&server), SKIP_ADDRESS_CHECK);
     // Fill all handshake slots with connections that send nothing.
+    let flooder = Some([10, 9, 9, 9].into());
+    // The last one waits, because a fleet behind one address must not evict itself.
     let (_client_ends, server_ends): (Vec<_>, Vec<_>) =
-        (0..MAX_HANDSHAKES).map(|_| duplex(64)).unzip();
+        (0..=MAX_HANDSHAKES).map(|_| duplex(64)).unzip();
     let mut silent_handshakes: Vec<_> = server_ends
         .into_iter()
         .map(|server_end| {
             let acceptor = acceptor.clone();
-            tokio::spawn(async move { acceptor.accept(server_end, None).await.map(|_| ()) })
+            tokio::spawn(async move { acceptor.accept(server_end, flooder).await.map(|_| ()) })
         })
         .collect();
     // The tasks start in order of creation, a few at each yield.
