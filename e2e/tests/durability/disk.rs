@@ -10,12 +10,13 @@ use e2e::{
 };
 use proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, DeleteRangeRequest,
-    HashKvRequest, LeaseGrantRequest, MoveLeaderRequest, PutRequest, RangeRequest, RequestOp,
-    TxnRequest, alarm_request::AlarmAction, kv_client::KvClient, lease_client::LeaseClient,
-    maintenance_client::MaintenanceClient, request_op,
+    HashKvRequest, LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, MoveLeaderRequest,
+    PutRequest, RangeRequest, RequestOp, TxnRequest, alarm_request::AlarmAction,
+    kv_client::KvClient, lease_client::LeaseClient, maintenance_client::MaintenanceClient,
+    request_op,
 };
 use rand::{RngCore, SeedableRng, rngs::StdRng};
-use tonic::Status;
+use tonic::{Status, transport::Channel};
 
 use crate::cluster::{
     lag::Lag,
@@ -376,6 +377,60 @@ async fn write_until_refused(url: String, key_bytes: usize, value_bytes: usize, 
         if let Err(refusal) = kv.txn(txn).await {
             return assert!(refusal.message().contains(NO_SPACE), "{refusal}");
         }
+    }
+}
+
+#[tokio::test]
+async fn lease_whose_end_does_not_fit_keeps_its_keys_until_there_is_room() {
+    const ID: i64 = 7;
+    let volume = Volume::new(2 * DISK_BYTES);
+    let server = Server::start(Kind::Cairn, volume.path(), &SHORT_LOG_FLAGS);
+    let url = server.url();
+    let mut leases = LeaseClient::new(channel(url));
+    let grant = LeaseGrantRequest { ttl: 5, id: ID };
+    leases.lease_grant(grant).await.unwrap();
+    let renewals = tokio::spawn(keep_alive(channel(url), ID));
+
+    let mut rng = StdRng::seed_from_u64(0);
+    let mut put_leased = |_| {
+        let mut key = vec![0; 5000];
+        rng.fill_bytes(&mut key);
+        let request = Some(request_op::Request::RequestPut(PutRequest {
+            key: key.into(),
+            lease: ID,
+            ..PutRequest::default()
+        }));
+        RequestOp { request }
+    };
+    let mut kv = KvClient::new(channel(url));
+    for _ in 0..5 {
+        let txn = TxnRequest {
+            success: (0..100).map(&mut put_leased).collect(),
+            ..TxnRequest::default()
+        };
+        kv.txn(txn).await.unwrap();
+    }
+    volume.fill(MIN_FREE_BYTES);
+    wait_writes_refused(url).await;
+
+    let refusal = leases.lease_revoke(LeaseRevokeRequest { id: ID }).await;
+    assert!(refusal.unwrap_err().message().contains("too full"));
+    renewals.abort();
+    wait_for_log(&server, "failed to revoke lease").await;
+    assert_eq!(get(url, "absent", LINEARIZABLE).await, None);
+
+    volume.clear();
+    eventually("the expiry", async || {
+        let listed = leases.lease_leases(LeaseLeasesRequest {}).await?;
+        let is_gone = listed.get_ref().leases.is_empty();
+        is_gone.then_some(()).ok_or(Status::aborted("it is listed"))
+    })
+    .await;
+}
+
+async fn keep_alive(channel: Channel, id: i64) {
+    while renew(channel.clone(), id).await.is_ok() {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

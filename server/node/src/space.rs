@@ -8,14 +8,14 @@ use std::sync::{
 
 use budget::Client;
 use bytes::Bytes;
-use mvcc::{Engine, View};
+use mvcc::{Engine, Family, Read};
 use proto::etcdserverpb::{
-    DeleteRangeRequest, InternalRaftRequest, RangeRequest, TxnRequest, request_op::Request,
+    DeleteRangeRequest, InternalRaftRequest, TxnRequest, request_op::Request,
 };
 use state::Error;
 use tokio::sync::Notify;
 
-use crate::{backend::NodeBackend, shared::Snapshot};
+use crate::backend::NodeBackend;
 
 /// Between two measurements, requests may have the free space divided by this. The log and the engine together store
 /// a value up to three times, and a key up to six times.
@@ -30,8 +30,6 @@ const COPIES_OF_DELETED_KEY: u64 = 5;
 const DELETED_KEY_OVERHEAD_BYTES: u64 = 50;
 /// No deletion writes more than the size of the store times this.
 const MAX_DELETION_FACTOR: u64 = COPIES_OF_DELETED_KEY + 1;
-/// The number of keys of a range that stand for all.
-const SAMPLED_KEYS: i64 = 64;
 
 pub(crate) struct Space {
     /// At the last measurement.
@@ -123,6 +121,11 @@ impl NodeBackend {
         if let Some(txn) = &request.txn {
             add_ranges_of_txn(&mut deletions, txn);
         }
+        deletions.extend(
+            request
+                .lease_revoke
+                .map(|lease| Deletion::of_lease(lease.id)),
+        );
         if deletions.is_empty() {
             return Ok(None);
         }
@@ -134,10 +137,9 @@ impl NodeBackend {
 
         let thread = self.take_read_thread(client).await?;
         let engine = Arc::clone(&shared.engine.load());
+        let limit = shared.space.room_bytes().max(SMALL_BYTES);
         let estimate = self.read_blocking(thread, published, move |published| {
-            let sizes = deletions.iter();
-            let sizes = sizes.map(|range| deletion_bytes(&published.view, range));
-            let bytes: u64 = sizes.sum::<Result<_, _>>()?;
+            let bytes = deletion_bytes(published.view.snapshot(), &deletions, limit)?;
             // Earlier writes that are still in memory get their space first.
             let earlier = (bytes > SMALL_BYTES).then(|| engine.unflushed_bytes() / 2);
             Ok(bytes + earlier.unwrap_or(0))
@@ -146,22 +148,43 @@ impl NodeBackend {
     }
 }
 
-/// Adds a read of the first keys of a deletion, unless it deletes only one.
+/// The rows that name the keys which a request deletes.
+struct Deletion {
+    family: Family,
+    lower: Bytes,
+    upper: Option<Bytes>,
+    /// How often it writes each key.
+    copies: u64,
+}
+
+impl Deletion {
+    fn of_lease(id: i64) -> Self {
+        let prefix = |id: u64| Bytes::copy_from_slice(&id.to_be_bytes());
+        Self {
+            family: Family::LeaseKey,
+            lower: prefix(id.cast_unsigned()),
+            upper: id.cast_unsigned().checked_add(1).map(prefix),
+            // These rows are deleted too.
+            copies: COPIES_OF_DELETED_KEY + 1,
+        }
+    }
+}
+
+/// Adds the deletions of more than one key.
 fn add_ranges<'a>(
-    ranges: &mut Vec<RangeRequest>,
+    ranges: &mut Vec<Deletion>,
     deletions: impl IntoIterator<Item = &'a DeleteRangeRequest>,
 ) {
     let of_ranges = deletions.into_iter().filter(|d| !d.range_end.is_empty());
-    ranges.extend(of_ranges.map(|deletion| RangeRequest {
-        key: deletion.key.clone(),
-        range_end: deletion.range_end.clone(),
-        limit: SAMPLED_KEYS,
-        keys_only: true,
-        ..RangeRequest::default()
+    ranges.extend(of_ranges.map(|deletion| Deletion {
+        family: Family::Current,
+        lower: deletion.key.clone(),
+        upper: Some(deletion.range_end.clone()).filter(|end| end[..] != [0]),
+        copies: COPIES_OF_DELETED_KEY,
     }));
 }
 
-fn add_ranges_of_txn(ranges: &mut Vec<RangeRequest>, txn: &TxnRequest) {
+fn add_ranges_of_txn(ranges: &mut Vec<Deletion>, txn: &TxnRequest) {
     for op in txn.success.iter().chain(&txn.failure) {
         match &op.request {
             Some(Request::RequestDeleteRange(deletion)) => add_ranges(ranges, [deletion]),
@@ -171,36 +194,57 @@ fn add_ranges_of_txn(ranges: &mut Vec<RangeRequest>, txn: &TxnRequest) {
     }
 }
 
-/// Estimates what the deletion of a range writes to the engine's files.
-fn deletion_bytes(view: &View<Snapshot>, range: &RangeRequest) -> Result<u64, mvcc::Error> {
-    let sample = view.range(range)?;
-    let keys: Vec<Bytes> = sample.kvs.into_iter().map(|kv| kv.key).collect();
-    let bytes_per_key = COPIES_OF_DELETED_KEY * mean_own_bytes(&keys) + DELETED_KEY_OVERHEAD_BYTES;
-    Ok(sample.count.unsigned_abs() * bytes_per_key)
-}
-
-/// The mean number of bytes of a key that follow the prefix which it shares with its predecessor.
-fn mean_own_bytes(sorted_keys: &[Bytes]) -> u64 {
-    let own_bytes = |pair: &[Bytes]| {
-        let shared = pair[0].iter().zip(&pair[1]).take_while(|(a, b)| a == b);
-        (pair[1].len() - shared.count()) as u64
-    };
-    let pairs = sorted_keys.windows(2);
-    let count = pairs.len().max(1) as u64;
-    pairs.map(own_bytes).sum::<u64>().div_ceil(count)
+/// Estimates from each key what deletions write to the engine's files. It stops beyond `limit`.
+fn deletion_bytes(
+    rows: &impl Read,
+    deletions: &[Deletion],
+    limit: u64,
+) -> Result<u64, mvcc::Error> {
+    let mut bytes = 0;
+    for deletion in deletions {
+        let mut cursor = rows.scan(deletion.family, &deletion.lower, deletion.upper.as_deref())?;
+        let mut previous = Vec::new();
+        while cursor.is_valid() && bytes <= limit {
+            let key = cursor.key();
+            let shared = previous.iter().zip(key).take_while(|(a, b)| a == b).count();
+            bytes += deletion.copies * (key.len() - shared) as u64 + DELETED_KEY_OVERHEAD_BYTES;
+            key.clone_into(&mut previous);
+            cursor.next()?;
+        }
+    }
+    Ok(bytes)
 }
 
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
+    use mvcc::{MemEngine, WriteBatch};
 
     use super::*;
 
     #[test]
-    fn shared_prefixes_do_not_count() {
-        let keys = ["/pods/a/1", "/pods/a/2", "/pods/b/1"].map(Bytes::from);
-        assert_eq!(mean_own_bytes(&keys), 2);
-        assert_eq!(mean_own_bytes(&[]), 0);
+    fn each_key_counts_without_the_prefix_that_it_shares() {
+        let (engine, mut batch) = (MemEngine::default(), WriteBatch::default());
+        let long = "a/z".repeat(1000);
+        for key in (0..100)
+            .map(|n| format!("a/{n:02}"))
+            .chain([long, "b".to_owned()])
+        {
+            batch.put(Family::Current, key, "value");
+        }
+        engine.write(batch).unwrap();
+        let request = DeleteRangeRequest {
+            key: "a/".into(),
+            range_end: "a0".into(),
+            prev_kv: false,
+        };
+        let mut deletions = Vec::new();
+        add_ranges(&mut deletions, [&request]);
+
+        let own_bytes = 4 + 99 + 9 + 2998;
+        let expected = COPIES_OF_DELETED_KEY * own_bytes + 101 * DELETED_KEY_OVERHEAD_BYTES;
+        assert_eq!(deletion_bytes(&engine, &deletions, u64::MAX), Ok(expected));
+        assert!(deletion_bytes(&engine, &deletions, 100).unwrap() < 200);
     }
 
     #[test]

@@ -120,6 +120,7 @@ async fn prefetch_and_revoke(shared: Arc<Shared>, term: u64, mut expired: Vec<i6
     if !expired.is_empty() {
         tokio::spawn(revoke_expired(Arc::clone(&shared), term, expired));
     }
+    let large = those_that_fit(&shared, large).await;
     if large.is_empty() {
         return;
     }
@@ -131,6 +132,25 @@ async fn prefetch_and_revoke(shared: Arc<Shared>, term: u64, mut expired: Vec<i6
         prefetch::run(Arc::clone(&shared), large.clone())
     );
     revoke_expired(shared, term, large).await;
+}
+
+/// The leases whose revocation the disk has room for. The others stay expired, and are tried again.
+async fn those_that_fit(shared: &Arc<Shared>, leases: Vec<i64>) -> Vec<i64> {
+    let backend = NodeBackend::new(Arc::clone(shared));
+    let mut fitting = Vec::new();
+    for id in leases {
+        let request = InternalRaftRequest {
+            lease_revoke: Some(LeaseRevokeRequest { id }),
+            ..InternalRaftRequest::default()
+        };
+        match backend.check_space(budget::Client::SERVER, &request).await {
+            Ok(_) => fitting.push(id),
+            Err(error) => {
+                warn!("lease-id" = format!("{id:016x}"), %error, "failed to revoke lease")
+            }
+        }
+    }
+    fitting
 }
 
 /// Revokes leases that expired by the clock of the leader of `term`, if this member still is that leader.
