@@ -3,6 +3,7 @@
 use e2e::{Member, client, process::wait_for_page};
 
 use super::{damage::objects, *};
+use crate::cluster::takeover::wait_for_failure;
 
 /// Restores to a snapshot file that is thrown away. Returns all that the command printed, as `Err` if it failed.
 fn restore(store: &Store, extra_args: &[&str]) -> Result<String, String> {
@@ -115,6 +116,50 @@ fn restore_picks_newest_history_or_refuses() {
     );
     fs::write(&objects(&store, &format!("{other_cluster}/bases"))[1], "").unwrap();
     assert_contains(&restore(&store, &[]).unwrap_err(), "missing or damaged");
+}
+
+#[test]
+fn stranger_in_the_archive_is_no_successor_and_hides_no_withdrawal() {
+    let folder = tempfile::tempdir().unwrap();
+    let [first, second, third] = ["first", "second", "third"].map(|name| folder.path().join(name));
+    let store = Store::folder(folder.path());
+    fs::create_dir(&first).unwrap();
+    let (server, _) = start_single(Kind::Cairn, &first, &[]);
+    let base = store.take_base(&server);
+    let history = ["--history", base["history"].as_str().unwrap()];
+    drop(server);
+
+    // It comes later, and has higher revisions.
+    fs::create_dir(&third).unwrap();
+    let (stranger, etcdctl) = start_single(Kind::Cairn, &third, &[]);
+    put(&etcdctl, "key");
+    store.take_base(&stranger);
+    assert_contains(&restore(&store, &[]).unwrap_err(), "two clusters");
+
+    let (restored, etcdctl) = store.start_restored(&second, &history);
+    assert_success(etcdctl.run(&["user", "add", "root:secret"]));
+    assert_success(etcdctl.run(&["auth", "enable"]));
+    store.run_expecting_success(&["now", "--endpoints", restored.url(), "--user=root:secret"]);
+    store.take_base(&stranger);
+    let refusal = restore(&store, &history).unwrap_err();
+    assert_contains(&refusal, "authentication was enabled");
+    restore(&store, &[&history[..], &["--keep-users"]].concat()).unwrap();
+}
+
+#[test]
+fn restored_member_refuses_the_log_of_the_old_one() {
+    let folder = tempfile::tempdir().unwrap();
+    let store = Store::folder(folder.path());
+    let wal_flag = format!("--wal-dir={}", folder.path().join("wal").display());
+    let (server, _) = start_single(Kind::Cairn, folder.path(), &[&wal_flag]);
+    store.take_base(&server);
+    drop(server);
+
+    let data = folder.path().join("restored");
+    store.run_expecting_success(&["restore", &format!("--data-dir={}", data.display())]);
+    let log = folder.path().join("restored.log");
+    let refusal = wait_for_failure(Server::launch_single(Kind::Cairn, &data, log, &[&wal_flag]));
+    assert_contains(&refusal, "has a log of its own");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -482,6 +482,31 @@ fn etcd_refuses_a_directory_for_cairn_and_leaves_it_usable() {
     assert_eq!(state(&Server::start(Kind::Cairn, folder, &[])), expected);
 }
 
+#[test]
+fn only_the_same_state_gives_the_same_cluster() {
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    let server = start_and_save(Kind::Cairn, folder);
+    assert_success(etcdctl(&server).run(&["role", "add", "later"]));
+    let env = [("ETCDCTL_ENDPOINTS", server.url())];
+    let saved = run_snapshot_command("cairn", folder, &["save", "later.db"], &env);
+    stdout_of_success(saved);
+
+    let [first, second, third] =
+        [("a", "s.db"), ("b", "s.db"), ("c", "later.db")].map(|(name, file)| {
+            // The parent of such a relative path is empty.
+            let folders = [
+                format!("--data-dir={name}"),
+                format!("--wal-dir={name}.wal"),
+            ];
+            let result = cairn_snapshot(folder, &["restore", file, &folders[0], &folders[1]]);
+            let output = stdout_of_success(result);
+            output.split_once("new cluster").unwrap().1.to_owned()
+        });
+    assert_eq!(first, second);
+    assert_ne!(first, third);
+}
+
 /// Restores a cluster with users into Cairn and etcd members, with `cairn` and etcdutl. The revision is bumped and
 /// marked as compacted, so a watch from a revision of the old cluster must fail.
 #[test]
@@ -531,7 +556,7 @@ fn restore_with_revision_bump_cancels_old_watchers() {
     // Either tool must be able to restore either kind of member.
     for (member, program) in members.iter().zip(["cairn", "etcdutl", "cairn"]) {
         let name = member.name();
-        let for_etcd = (name == "c").then_some("--for-etcd");
+        let for_etcd = (program == "cairn").then_some("--for-etcd");
         let arguments = [
             "restore",
             "s.db",

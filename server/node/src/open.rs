@@ -128,6 +128,7 @@ pub(crate) async fn open(
     }
     // Check the engine's folder first, because opening the WAL changes the WAL.
     engine::check(&paths.engine()).context("could not open the engine")?;
+    check_log_belongs_to_state(&vfs, &paths)?;
     // This fails if an etcd runs on this directory, because etcd locks its database and its WAL.
     let mut etcd_db = find_etcd_state(&paths)?;
 
@@ -224,6 +225,21 @@ pub(crate) async fn open(
         ignore_peers_until_index,
         leftovers: Leftovers::find(&paths, applied),
     })
+}
+
+/// Refuses a `--wal-dir` beside a state that came with a log of its own, and has never run with another. The other log
+/// would be replayed over a restored state.
+fn check_log_belongs_to_state(vfs: &OsVfs, paths: &DataPaths) -> anyhow::Result<()> {
+    let inner = paths.folder.join(LOG);
+    let is_used = inner.canonicalize().ok() == paths.log.canonicalize().ok();
+    ensure!(
+        is_used || !has_log(vfs, &inner)? || engine::owner(&paths.engine())?.is_some(),
+        "the data directory has a log of its own in {inner}, as after a restore without --wal-dir. Set {outer} aside, and \
+         move {inner} there. If {inner} is only left from before the log was moved, delete it instead",
+        inner = inner.display(),
+        outer = paths.log.display()
+    );
+    Ok(())
 }
 
 /// Finds the IDs of a member without a WAL, and creates its folders and an empty WAL.

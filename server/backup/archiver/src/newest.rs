@@ -6,7 +6,7 @@ use archive::{Archive, Listing};
 
 use succession::history::{ids, is_same};
 
-use super::now;
+use super::{now, restore::REVISION_MARGIN};
 
 /// If the clocks of two machines differ by more milliseconds than this (one hour), one of them is wrong.
 const MAX_SKEW_MS: i64 = 3_600_000;
@@ -69,7 +69,10 @@ fn find_newest(listings: &[Listing]) -> anyhow::Result<Option<&Listing>> {
         }
         // A restored cluster begins after the original ends, at a higher revision. Otherwise the two are unrelated.
         let overlap_ms = other.end_time().saturating_sub(newest.start_time());
-        if overlap_ms > MAX_OVERLAP_MS || other.revision() > newest.revision() {
+        if overlap_ms > MAX_OVERLAP_MS
+            || other.revision() > newest.revision()
+            || is_stranger(newest, other)
+        {
             bail!(
                 "the archive has two clusters: history {id} of cluster {newest_cluster} was written last, and does not continue \
                  history {} of cluster {other_cluster}. {CHOOSE_HINT}",
@@ -78,6 +81,17 @@ fn find_newest(listings: &[Listing]) -> anyhow::Result<Option<&Listing>> {
         }
     }
     Ok(Some(newest))
+}
+
+/// Whether a cluster has shown that it does not stem from that of an earlier history: it names none of its ancestors, and
+/// lacks the jump of revisions that each restore from this archive makes. etcd and earlier releases name no ancestors.
+pub(super) fn is_stranger(later: &Listing, earlier: &Listing) -> bool {
+    let [own, others] = [later, earlier].map(|listing| &listing.history.lineage);
+    let is_named = !ids(own).is_empty() && !ids(others).is_empty();
+    let shares_ancestor =
+        (own.iter()).any(|one| others.iter().any(|other| is_same(&one.ids, &other.ids)));
+    let jump = later.revision().saturating_sub(earlier.revision());
+    is_named && !shares_ancestor && jump < (REVISION_MARGIN / 2).cast_signed()
 }
 
 /// Fails if the archive records that a standby has replaced the cluster of this history, and so has the newer data.

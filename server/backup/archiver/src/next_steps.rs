@@ -73,7 +73,8 @@ impl Outcome {
                     ),
                 };
                 format!(
-                    " to the snapshot {}.\nCopy it to each member's machine, and run that member's command there.{hint}\n{}",
+                    " to the snapshot {}.\nCopy it to each member's machine, and run that member's command there. \
+                     Add its --wal-dir if it has one, and --for-etcd if any member runs etcd.{hint}\n{}",
                     path_word(path),
                     self.restore_commands(path, members).join("\n")
                 )

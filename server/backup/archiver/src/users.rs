@@ -46,11 +46,12 @@ impl UsersPlan {
             replay_from_any_base(archive, listings, users_only, scratch, |_| ()).await
         };
         let is_newest = settings.to.is_empty() && settings.history.is_empty();
+        let related = with_descendants(listings, source);
         match settings.users {
             _ if is_newest => Ok(Self::Restore),
             Users::OfMoment => Ok(Self::Restore),
             Users::Newest => {
-                let newest = moment::find_source(archive, listings, "", Target::Newest).await;
+                let newest = moment::find_source(archive, &related, "", Target::Newest).await;
                 let newest =
                     newest.context("--keep-users needs the newest moment of the archive")?;
                 let state = replay(newest).await?;
@@ -60,11 +61,9 @@ impl UsersPlan {
                 Ok(Self::Replace(rows?))
             }
             Users::UnlessWithdrawn => {
-                // An archive with two clusters has no one newest history.
-                let last_written = newest::select_history(archive, listings, "");
-                let history = last_written.map_or(source.history, |listing| listing.history.id);
-                let history = history.to_string();
-                let newest = moment::find_source(archive, listings, &history, Target::Newest).await;
+                let last = newest::select_history(archive, &related, "").context(UNKNOWN)?;
+                let history = last.history.id.to_string();
+                let newest = moment::find_source(archive, &related, &history, Target::Newest).await;
                 let newest = newest.context(UNKNOWN)?;
                 if (newest.history, newest.stop) == (source.history, source.stop) {
                     return Ok(Self::Restore);
@@ -98,4 +97,17 @@ impl UsersPlan {
         );
         Ok(Vec::new())
     }
+}
+
+/// The history of `source`, and the later ones that may stem from it. The users of another cluster say nothing.
+fn with_descendants(listings: &[Listing], source: &RestoreSource) -> Vec<Listing> {
+    let is_own = |listing: &&Listing| listing.history.id == source.history;
+    let own = listings.iter().find(is_own);
+    let may_descend = |other: &Listing| {
+        own.is_none_or(|own| other.end_time() >= own.end_time() && !newest::is_stranger(other, own))
+    };
+    let related = listings
+        .iter()
+        .filter(|listing| is_own(listing) || may_descend(listing));
+    related.cloned().collect()
 }

@@ -194,15 +194,13 @@ impl Vfs for OsVfs {
         if self.no_sync {
             return Ok(());
         }
-        File::open(dir)?.sync_all()
+        File::open(or_current(dir))?.sync_all()
     }
 
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
-        let parent = match dir.parent() {
-            Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
-            Some(parent) => parent,
-            // The root directory always exists.
-            None => return Ok(()),
+        // The root directory always exists.
+        let Some(parent) = dir.parent().map(or_current) else {
+            return Ok(());
         };
         let exists = dir.is_dir();
         if !exists {
@@ -231,9 +229,18 @@ impl Vfs for OsVfs {
     }
 
     fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
-        let disk = statvfs(dir)?;
+        let disk = statvfs(or_current(dir))?;
         // `f_bavail` excludes the blocks that some file systems reserve for root.
         Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+    }
+}
+
+/// The parent of a relative path with one component is empty, which the system does not accept.
+fn or_current(dir: &Path) -> &Path {
+    if dir.as_os_str().is_empty() {
+        Path::new(".")
+    } else {
+        dir
     }
 }
 

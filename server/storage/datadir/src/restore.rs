@@ -12,6 +12,8 @@ use crate::database::Engines;
 /// Restores `snapshot`, by the rules of [`snapshot::restore_with`]. `check` runs beside the import, and the directory
 /// gets its content only if that passes too.
 ///
+/// The IDs also depend on the state, so that members which were restored from different ones refuse each other.
+///
 /// # Errors
 /// What is wrong and what to do. The target is unchanged.
 pub fn restore_snapshot(
@@ -21,7 +23,15 @@ pub fn restore_snapshot(
     revisions: &Revisions,
     target: &Target,
 ) -> Result<Restored, Error> {
-    snapshot::restore_with(cluster, revisions, target, |staging, new_cluster| {
+    let fingerprint = match snapshot.fingerprint() {
+        Ok(fingerprint) => fingerprint,
+        Err(error) => return check().and(Err(error)),
+    };
+    let cluster = InitialCluster {
+        token: format!("{}/{fingerprint:08x}/{}", cluster.token, revisions.bump),
+        ..cluster.clone()
+    };
+    snapshot::restore_with(&cluster, revisions, target, |staging, new_cluster| {
         thread::scope(|scope| {
             let checked = scope.spawn(check);
             let imported = import(snapshot, staging, new_cluster);

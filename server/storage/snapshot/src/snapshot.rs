@@ -13,6 +13,7 @@ use std::{
 
 use aws_lc_rs::digest;
 use bolt::Database;
+use crc32c::crc32c_append;
 use state::{BucketRow, BucketSink, BucketSource, CopyError};
 
 use crate::{Error, Rows, compressed::decompress, database::copy_buckets};
@@ -157,6 +158,29 @@ impl Snapshot {
     pub fn check_rows(&self) -> Result<u64, Error> {
         state::check_rows(self)
             .map_err(|error| self.snapshot_error(format!("cannot be restored: {error}")))
+    }
+
+    /// A checksum that tells states apart: of the newest row of `key`, and of all other buckets, which are small and have
+    /// the position in the log. It does not depend on the layout of the file.
+    ///
+    /// # Errors
+    /// A page is damaged.
+    pub fn fingerprint(&self) -> Result<u32, Error> {
+        let compute = || {
+            let mut crc = 0;
+            let mut add = |row: BucketRow<bolt::Error>| {
+                row.map(|(key, value)| crc = crc32c_append(crc32c_append(crc, &key), &value))
+            };
+            for bucket in self.database.buckets()? {
+                let mut rows = self.database.rows(&bucket)?;
+                match &bucket[..] {
+                    b"key" => rows.last().map_or(Ok(()), &mut add)?,
+                    _ => rows.try_for_each(&mut add)?,
+                }
+            }
+            Ok(crc)
+        };
+        compute().map_err(|error| self.snapshot_error(describe_error(&error)))
     }
 
     pub(crate) fn snapshot_error(&self, problem: String) -> Error {

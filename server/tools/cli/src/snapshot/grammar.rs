@@ -130,7 +130,7 @@ pub(crate) const COMMANDS: GroupSpec = GroupSpec {
                 text_flag("data-dir", "Path to the output data directory"),
                 bool_flag(
                     "for-etcd",
-                    "Create a directory that etcd starts on too. Cairn's first start on it takes longer",
+                    "Create the directory as etcdutl does, so that etcd starts on it too. Give it for all members or for none",
                 ),
                 text_flag(
                     "initial-advertise-peer-urls",

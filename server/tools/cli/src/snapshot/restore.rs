@@ -81,7 +81,7 @@ pub(super) async fn restore(file: &Path, settings: SnapshotRestore) -> Result<()
         restored.cluster_id
     );
     if !is_for_etcd {
-        println!("Only Cairn starts on it. For a member that runs etcd, restore with --for-etcd");
+        println!("Only Cairn starts on it. If any member runs etcd, restore all with --for-etcd");
     }
     Ok(())
 }
