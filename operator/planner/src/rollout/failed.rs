@@ -111,8 +111,12 @@ pub(crate) fn update_failed_members(facts: &Facts<'_>) -> Option<Verdict> {
             && !facts.is_responding(*number)
     });
     let outdated = outdated_members(facts);
-    // A halted update counts too, because its failed member may have been removed.
-    let awaits_last_update = awaits_last_update || stored_halt(facts, &outdated).is_some();
+    // A halted update holds the others back too, because its failed member may have been removed. That member itself may
+    // need the pod of another operator.
+    let halt = stored_halt(facts, &outdated);
+    let is_held_back = |number: i64| {
+        awaits_last_update || halt.is_some_and(|halt| halt.member != observed.names.member(number))
+    };
 
     // The members to update now: they fail with an outdated spec, and nothing forbids their restart.
     let failing = members.filter(|(number, member)| {
@@ -124,7 +128,7 @@ pub(crate) fn update_failed_members(facts: &Facts<'_>) -> Option<Verdict> {
                 .pod
                 .as_ref()
                 .is_none_or(|pod| allows(facts, &replace_pod(facts, **number, pod)))
-            && !(awaits_last_update && has_run_record(member))
+            && !(is_held_back(**number) && has_run_record(member))
             && !is_held_while_drained(facts, **number, member, &outdated)
     });
 

@@ -300,10 +300,23 @@ pub(crate) fn halt_reason(facts: &Facts<'_>, outdated: &[i64]) -> Option<Stall> 
     };
     let member = facts.observed.names.member(number);
     let cause = format!("member {member} is updated, but {symptom}, so the others are not updated");
-    let stall = Stall::new(Reason::UpdateHalted, cause, Remedy::correct("the spec"));
+    let mut stall = Stall::new(Reason::UpdateHalted, cause, Remedy::correct("the spec"));
+    if has_new_default_image(facts, failed) {
+        let case = "If a new operator has brought that image";
+        stall = stall.in_case(case, Remedy::elsewhere("roll the operator back"));
+    }
     Some(stall.note(format!(
         "After a correction or a revert, {member} is updated at once"
     )))
+}
+
+/// Whether a member has another image repository than the others, and the spec names none.
+fn has_new_default_image(facts: &Facts<'_>, member: &ObservedMember) -> bool {
+    let repository = |member: &ObservedMember| member.stateful_set.as_ref()?.repository.clone();
+    let image = facts.observed.spec.image.as_ref();
+    let mut members = facts.observed.members.values();
+    image.is_none_or(|image| image.repository.is_none())
+        && members.any(|other| repository(other) != repository(member))
 }
 
 /// The state of the update while a failed write to a StatefulSet waits for its retry.

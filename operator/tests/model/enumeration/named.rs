@@ -185,3 +185,8 @@ fn restore_that_may_not_read_its_objects_is_stalled() {
     let has_begun = |world: &World| world.store.pod("db-backup-safety3").is_some();
     assert_lawful("restore-3", has_begun, &["refuse:list:deployments"], 0);
 }
+
+#[test]
+fn update_that_meets_a_missing_image_names_the_operator() {
+    assert_lawful("update-3", AT_START, &["upgrade-to-missing-image"], 0);
+}
