@@ -232,7 +232,7 @@ mod tests {
         {
             batch.put(Family::Current, key, "value");
         }
-        engine.write(batch).unwrap();
+        assert_eq!(engine.write(batch), Ok(()));
         let request = DeleteRangeRequest {
             key: "a/".into(),
             range_end: "a0".into(),
@@ -244,7 +244,7 @@ mod tests {
         let own_bytes = 4 + 99 + 9 + 2998;
         let expected = COPIES_OF_DELETED_KEY * own_bytes + 101 * DELETED_KEY_OVERHEAD_BYTES;
         assert_eq!(deletion_bytes(&engine, &deletions, u64::MAX), Ok(expected));
-        assert!(deletion_bytes(&engine, &deletions, 100).unwrap() < 200);
+        assert!(deletion_bytes(&engine, &deletions, 100).is_ok_and(|bytes| bytes < 200));
     }
 
     #[test]

@@ -50,9 +50,12 @@ pub(super) async fn restore(file: &Path, settings: SnapshotRestore) -> Result<()
     let data_dir = target.data_dir.clone();
     let mut restoring = spawn_blocking(move || -> anyhow::Result<_> {
         let snapshot = open(&path, &target.data_dir, skip_hash_check)?.until(stop_for_thread);
-        let check = || match skip_hash_check {
-            true => snapshot.check_pages(),
-            false => snapshot.verify(),
+        let check = || {
+            if skip_hash_check {
+                snapshot.check_pages()
+            } else {
+                snapshot.verify()
+            }
         };
         Ok(if is_for_etcd {
             check()?;
