@@ -189,10 +189,9 @@ fn restore_from_before_a_drill_serves_with_the_printed_flags() {
         ));
         east.servers[0].relaunch();
     };
-    restore(
-        &mut east,
-        printed.split_once(" --initial-cluster-token").unwrap().0,
-    );
+    // As with etcdutl, the cluster then gets its old ID.
+    let (without_token, _) = printed.split_once(" --initial-cluster-token").unwrap();
+    restore(&mut east, &format!("{without_token} --for-etcd"));
     wait_for_problem(&east, "restore it again with a new --initial-cluster-token");
     restore(&mut east, printed);
     east.wait_until_primary();
