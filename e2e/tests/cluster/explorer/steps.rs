@@ -226,7 +226,8 @@ impl World {
         self.erase(place, All);
         for index in self.select(place, All) {
             assert_success(self.cairn(&format!(
-                "snapshot restore {file_and_flags} {}",
+                "snapshot restore {file_and_flags} --for-etcd={} {}",
+                place == Etcd,
                 self.identity_flags(index)
             )));
         }
