@@ -222,6 +222,9 @@ fn hibernated_archive_needs_the_last_writes() {
     ] {
         let mut observed = hibernated();
         observed.now += SignedDuration::from_mins(minutes);
+        let mut archiver = single_member().members[&0].pod.clone().unwrap();
+        archiver.created = Some(minutes_ago(60));
+        observed.backups.archiver_pod = Some(archiver);
         observed.spec.backup = from_value(json!({ "volume": { "claimName": "archive" } })).unwrap();
         observed.backups.unreadable = Some("no step for backups comes first".into());
         observed.backups.report = Some(Report {

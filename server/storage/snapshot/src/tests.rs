@@ -11,7 +11,9 @@ fn restore(
     revisions: &Revisions,
     target: &Target,
 ) -> Result<Restored, Error> {
-    restore_for_etcd(&Snapshot::open(database)?, cluster, revisions, target)
+    let snapshot = Snapshot::open(database)?;
+    snapshot.verify()?;
+    restore_for_etcd(&snapshot, cluster, revisions, target)
 }
 
 fn initial_cluster() -> InitialCluster {
