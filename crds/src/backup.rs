@@ -12,7 +12,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    cluster::{cpu_rule, memory_rule, schedule_rule, size_rule},
+    cluster::{cpu_rule, memory_rule, not_each_minute_rule, schedule_rule, size_rule},
     migration::Migrate,
 };
 
@@ -61,7 +61,7 @@ pub struct Backup {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 100))]
     #[x_kube(validation = schedule_rule())]
-    #[x_kube(validation = Rule::new("!self.startsWith('* ')").message("the first field of schedule is the minute, and * is every minute. Write 0 3 * * * for once a day, at 3:00"))]
+    #[x_kube(validation = not_each_minute_rule())]
     pub schedule: Option<String>,
     /// Time zone of the schedule, for example Europe/Berlin. The default is UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -96,6 +96,14 @@ fn one_store_rule() -> Rule {
         "[has(self.s3), has(self.gcs), has(self.azure), has(self.volume)].exists_one(isSet, isSet)",
     )
     .message("set exactly one of s3, gcs, azure and volume")
+}
+
+/// The CEL rule that a restore takes its users from one moment.
+pub(crate) fn one_choice_of_users_rule() -> Rule {
+    Rule::new(
+        "!(has(self.keepUsers) && self.keepUsers && has(self.restoreUsers) && self.restoreUsers)",
+    )
+    .message("set either keepUsers or restoreUsers")
 }
 
 /// The CEL rule that a bucket has a source of credentials.
@@ -366,7 +374,7 @@ pub struct BootstrapSnapshot {
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = one_store_rule())]
-#[x_kube(validation = Rule::new("!(has(self.keepUsers) && self.keepUsers && has(self.restoreUsers) && self.restoreUsers)").message("set either keepUsers or restoreUsers"))]
+#[x_kube(validation = one_choice_of_users_rule())]
 pub struct BootstrapRestore {
     /// Name of the cluster that was backed up. It is the folder on a volume, and part of the default prefix in a bucket. The name of this cluster if unset.
     #[schemars(length(max = 253), regex(pattern = OBJECT_NAME_PATTERN))]

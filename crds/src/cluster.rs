@@ -742,6 +742,11 @@ pub(crate) fn schedule_rule() -> Rule {
         .message("schedule has five fields, such as 0 3 * * 0 for Sundays at 3:00, or is one of @hourly, @daily, @weekly, @monthly and @yearly")
 }
 
+pub(crate) fn not_each_minute_rule() -> Rule {
+    Rule::new("!self.startsWith('* ')")
+        .message("the first field of schedule is the minute, and * is every minute. Write 0 3 * * * for once a day, at 3:00")
+}
+
 /// A recurring time in which the operator may do disruptive work.
 #[derive(KubeSchema, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[serde(rename_all = "camelCase")]
@@ -926,7 +931,7 @@ pub struct Defrag {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 100))]
     #[x_kube(validation = schedule_rule())]
-    #[x_kube(validation = Rule::new("!self.startsWith('* ')").message("the first field of schedule is the minute, and * is every minute. Write 0 3 * * * for once a day, at 3:00"))]
+    #[x_kube(validation = not_each_minute_rule())]
     pub schedule: Option<String>,
     /// Time zone of the schedule, for example Europe/Berlin. The default is UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]

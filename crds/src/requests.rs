@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::backup::{DURATION_PATTERN, Moment, OBJECT_NAME_PATTERN};
+use crate::backup::{DURATION_PATTERN, Moment, OBJECT_NAME_PATTERN, one_choice_of_users_rule};
 
 /// Adds the conditions to the status of a request. Flux and Helm would take one without them for complete. They only
 /// repeat the phase, so they are no field of the types.
@@ -156,7 +156,7 @@ impl EtcdBackup {
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = Rule::new("has(self.undo) || has(self.to) != has(self.backup)").message("set either to or backup. For the newest moment write to: {}"))]
 #[x_kube(validation = Rule::new("!has(self.undo) || !(has(self.to) || has(self.backup))").message("with undo, write the moment in undo.to"))]
-#[x_kube(validation = Rule::new("!(has(self.keepUsers) && self.keepUsers && has(self.restoreUsers) && self.restoreUsers)").message("set either keepUsers or restoreUsers"))]
+#[x_kube(validation = one_choice_of_users_rule())]
 pub struct EtcdRestoreSpec {
     /// Name of an EtcdCluster in this namespace. It is restored from the archive in its spec.backup.
     #[schemars(length(max = 253), regex(pattern = OBJECT_NAME_PATTERN))]

@@ -62,10 +62,12 @@ pub(crate) enum Urgency {
 impl Urgency {
     /// Whether the successor is created before the member is removed, because that member may still be of use.
     pub fn needs_successor_first(self) -> bool {
-        matches!(
-            self,
-            Self::Unreachable | Self::Requested | Self::VolumeMismatch
-        )
+        self == Self::Unreachable || self.is_planned()
+    }
+
+    /// Whether the member is replaced although it has not failed.
+    pub fn is_planned(self) -> bool {
+        matches!(self, Self::Requested | Self::VolumeMismatch)
     }
 }
 

@@ -162,9 +162,7 @@ fn plan_replacement(
         return None;
     }
     // Missing members are added first.
-    if matches!(cause.urgency, Urgency::Requested | Urgency::VolumeMismatch)
-        && facts.missing_voter_count() > 0
-    {
+    if cause.urgency.is_planned() && facts.missing_voter_count() > 0 {
         return None;
     }
 
@@ -345,8 +343,8 @@ pub(crate) fn continue_replacement(facts: &Facts<'_>, operation: &Operation) -> 
 
 /// Whether a member has only just failed, and not for the cause of its replacement.
 fn may_be_restarting(facts: &Facts<'_>, number: i64) -> bool {
-    let is_planned = replacement_cause(facts, number)
-        .is_some_and(|cause| matches!(cause.urgency, Urgency::Requested | Urgency::VolumeMismatch));
+    let is_planned =
+        replacement_cause(facts, number).is_some_and(|cause| cause.urgency.is_planned());
     let member = facts.observed.members.get(&number);
     let should_run = member
         .and_then(live_stateful_set)
