@@ -9,7 +9,7 @@
 //!
 //! The first two phases change nothing in the old cluster. They detect a wrong bucket, key, time or size, and a member
 //! that no node or no quota would admit. The point of no return is when the phase CuttingOver is recorded on the new PVC:
-//! before it no client reaches the new member, and after it no old member starts again.
+//! before it no client reaches the new member, and after it the operator starts no old member again.
 
 pub(crate) mod prepare;
 pub(crate) mod switch;

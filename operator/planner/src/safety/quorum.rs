@@ -1,7 +1,5 @@
 //! The check before a member is stopped, restarted or removed, and before one of its objects is deleted.
 
-use crds::requests::RestorePhase;
-
 use crate::{
     facts::{Facts, members::is_recovering, pods::is_node_unreachable},
     step::{EtcdStep, PodStep, RecordStep, SetStep, Step, VolumeStep, WalStep},
@@ -51,7 +49,7 @@ fn harm_of_stop(facts: &Facts<'_>, number: i64) -> Option<&'static str> {
     let observed = facts.observed;
     // A user has asked for these, and they stop all members.
     if is_recovering(&observed.status)
-        || observed.backups.restore_phase() == Some(RestorePhase::Stopping)
+        || observed.backups.is_switching()
         || observed.should_hibernate()
         || observed.original_namespace().is_some()
     {

@@ -190,3 +190,26 @@ fn restore_that_may_not_read_its_objects_is_stalled() {
 fn update_that_meets_a_missing_image_names_the_operator() {
     assert_lawful("update-3", AT_START, &["upgrade-to-missing-image"], 0);
 }
+
+#[test]
+fn old_member_that_is_started_during_a_restore_never_serves_beside_the_new_one() {
+    let recording = Operation::with_id("restore-1").record();
+    let is_switching = |world: &World| {
+        let has_set = |name| world.store.get("statefulsets", NAMESPACE, name).is_some();
+        has_set("db-0") && has_set("db-1")
+    };
+    let steps = recording.steps.iter().enumerate();
+    let steps: Vec<_> = steps
+        .filter(|(_, step)| is_switching(&step.world))
+        .collect();
+    assert!(steps.len() > 1);
+    for (step, _) in steps {
+        let case = Case {
+            recording: &recording,
+            step,
+            events: vec!["edit-statefulsets:db-0:replicas".to_owned()],
+            gap: 0,
+        };
+        case.assert_lawful();
+    }
+}

@@ -380,33 +380,29 @@ impl World {
 
         // The annotation on the restored member's PVC marks the cut-over, after which all other clusters count as
         // replaced.
+        let mut is_routed = true;
         for pvc in self.store.list_objects("persistentvolumeclaims") {
             let disk = self.disks.get(&string_of(&pvc["metadata"]["uid"]));
             if string_of(&pvc["metadata"]["annotations"][RESTORE]).contains("CuttingOver")
                 && let Some((cluster, _)) = disk.and_then(|disk| disk.data)
-                && self.archive.staged.remove(&cluster)
             {
-                self.archive.restores += 1;
-                self.give_up_writes_beyond(&string_of(&pvc["metadata"]["uid"]));
-                self.archive
-                    .replaced
-                    .extend(self.clusters.keys().filter(|other| **other != cluster));
+                if self.archive.staged.remove(&cluster) {
+                    self.archive.restores += 1;
+                    self.archive
+                        .replaced
+                        .extend(self.clusters.keys().filter(|other| **other != cluster));
+                }
+                // For clients the restore happens when they reach its member. Until then a user can start an old one.
+                if !self.do_clients_reach(cluster) {
+                    self.give_up_writes_beyond(&string_of(&pvc["metadata"]["uid"]));
+                    is_routed = false;
+                }
             }
         }
 
-        for pod in self.store.list_objects("pods") {
-            let cluster_and_member_id = self
-                .processes
-                .get(&string_of(&pod["metadata"]["uid"]))
-                .and_then(|process| process.cluster_and_member_id);
-            if pod["metadata"]["labels"][SERVING_LABEL] == "true"
-                && cluster_and_member_id
-                    .is_some_and(|(cluster, _)| self.archive.staged.contains(&cluster))
-            {
-                self.record_violation(
-                    "clients reach a restored member before the cut-over".to_owned(),
-                );
-            }
+        let mut staged = self.archive.staged.iter();
+        if staged.any(|cluster| self.do_clients_reach(*cluster)) {
+            self.record_violation("clients reach a restored member before the cut-over".to_owned());
         }
 
         for old_cluster in self.archive.replaced.clone() {
@@ -416,9 +412,17 @@ impl World {
                 .values()
                 .filter(|process| process.is_member_of(old_cluster));
             let has_quorum = 2 * running.count() > self.clusters[&old_cluster].voters().count();
-            if has_quorum {
+            if has_quorum && is_routed {
                 self.record_violation("the old cluster has a quorum after the cut-over".to_owned());
             }
         }
+    }
+
+    fn do_clients_reach(&self, cluster: u64) -> bool {
+        self.store.list_objects("pods").iter().any(|pod| {
+            let process = self.processes.get(&string_of(&pod["metadata"]["uid"]));
+            pod["metadata"]["labels"][SERVING_LABEL] == "true"
+                && process.is_some_and(|process| process.is_member_of(cluster))
+        })
     }
 }

@@ -200,7 +200,7 @@ impl World {
         remaining_running_voters: usize,
     ) {
         // If no other voter runs, the leader had no member to transfer leadership to.
-        // A server whose pod terminates hands over by itself.
+        // A server whose pod terminates hands over by itself, and a Service sends no clients to such a pod.
         let pod = self.store.pod(&format!("{}-0", member.name));
         let is_stopping = pod.is_some_and(|pod| pod["metadata"]["deletionTimestamp"].is_string());
         if leader == Some(member.id) && remaining_running_voters > 0 && !is_stopping {
@@ -213,7 +213,7 @@ impl World {
                 .is_some_and(|(_, id)| id == member.id)
                 && pod["metadata"]["labels"]["cairn.dev/serving"] == "true"
         });
-        if is_serving {
+        if is_serving && !is_stopping {
             self.record_violation(format!("clients reach {} when it is removed", member.name));
         }
     }

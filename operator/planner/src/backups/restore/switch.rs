@@ -11,7 +11,11 @@ use crate::{
         copies::list_completed_restores,
         restore::{Restore, with_detail},
     },
-    facts::{Facts, hex, members::is_access_applied, quorum},
+    facts::{
+        Facts, hex,
+        members::{is_access_applied, live_stateful_set},
+        quorum,
+    },
     message::Reason,
     observed::member::{ObservedMember, RETIRED_BY_RESTORE},
     step::{
@@ -46,7 +50,9 @@ pub(crate) fn switch_to_restored_member(facts: &Facts<'_>) -> Option<Verdict> {
             if restore.progress().is_bootstrap {
                 changes.push(StatusChange::CreatedFromBackupAt(Time(facts.observed.now)));
             }
-            restore.await_users_and_roles().unwrap_or_else(|| {
+            let earlier = restore.end_old_members();
+            let earlier = earlier.or_else(|| restore.await_users_and_roles());
+            earlier.unwrap_or_else(|| {
                 let message = "routing clients to the restored member";
                 (restore.cut_over(), message.to_owned())
             })
@@ -130,52 +136,71 @@ impl Restore<'_> {
                 .filter(|task| !task.pod.deleting)?;
             Some(BackupStep::DeleteTask(pod, task.pod.preconditions.clone()).into())
         });
-        let stop = delete_restore_pod.or_else(|| {
-            self.old_members()
-                .find_map(|(number, member)| stop_member(number, member))
-        });
-
-        let possibly_running: Vec<i64> = self
-            .old_members()
-            .filter(|(_, member)| {
-                member.pod.is_some()
-                    || member
-                        .stateful_set
-                        .as_ref()
-                        .is_some_and(|set| !set.fully_stopped)
-            })
-            .map(|(number, _)| number)
-            .collect();
-        // This is also true when no old member is left.
-        let are_all_stuck = possibly_running
-            .iter()
-            .all(|number| facts.stuck_terminating(*number, Duration::ZERO).is_some());
+        let stop = delete_restore_pod.or_else(|| self.stop_reachable_old_member());
+        let possibly_running: Vec<i64> = self.possibly_running_old_members().collect();
         let old_voter_count = usize::try_from(facts.observed.status.replicas).unwrap_or_default();
 
         let mut message = "stopping the old members".to_owned();
-        let last_pod = names.pod(possibly_running.last().copied().unwrap_or_default());
         let step = match stop {
             Some(step) => step,
             // Pods on unreachable nodes may still run, but fewer than a quorum cannot accept a write. The start time of
             // this phase is kept, because the downtime counts from it.
-            None if are_all_stuck && possibly_running.len() < quorum(old_voter_count) => self
+            None if possibly_running.len() < quorum(old_voter_count) => self
                 .advance(RestorePhase::Starting, |progress| {
                     progress.since = self.progress().since
                 }),
-            None if are_all_stuck => {
+            None => {
+                let last_pod = names.pod(possibly_running.last().copied().unwrap_or_default());
                 message += &format!(
                     ": {} may still run and accept writes. Switch their nodes off and taint them as out-of-service",
                     facts.names_of(possibly_running)
                 );
                 Step::Wait(Awaited::Removal("pod", last_pod))
             }
-            None => Step::Wait(Awaited::Removal("pod", last_pod)),
         };
         self.step_or_failure(step, message)
     }
 
+    fn possibly_running_old_members(&self) -> impl Iterator<Item = i64> {
+        let may_run = |member: &ObservedMember| {
+            let set = member.stateful_set.as_ref();
+            member.pod.is_some() || set.is_some_and(|set| !set.fully_stopped)
+        };
+        self.old_members()
+            .filter_map(move |(number, member)| may_run(member).then_some(number))
+    }
+
+    /// Stops an old member, or waits for its pod to end. `None` if only pods on unreachable nodes are left.
+    fn stop_reachable_old_member(&self) -> Option<Step> {
+        let facts = self.facts;
+        let mut members = self.old_members();
+        let stop = members.find_map(|(number, member)| stop_member(number, member));
+        stop.or_else(|| {
+            let ending = self
+                .possibly_running_old_members()
+                .filter(|number| facts.stuck_terminating(*number, Duration::ZERO).is_none());
+            let pod = facts.observed.names.pod(ending.last()?);
+            Some(Step::Wait(Awaited::Removal("pod", pod)))
+        })
+    }
+
+    /// Deletes the old StatefulSets before clients reach the restored member. One that is only scaled to zero can be scaled
+    /// up by a user or a tool. Its member would accept writes beside the restored one, and those would end with its volume.
+    fn end_old_members(&self) -> Option<(Step, String)> {
+        let delete = self.old_members().find_map(|(member, observed_member)| {
+            let set = live_stateful_set(observed_member)?.preconditions.clone();
+            Some(Step::Set(SetStep::DeleteSet { member, set }))
+        });
+        let step = delete.or_else(|| self.stop_reachable_old_member())?;
+        Some((step, "deleting the old members' StatefulSets".to_owned()))
+    }
+
     /// The phase Starting: the next step, and the message for the status.
     fn start_new_member(&self) -> (Step, String) {
+        if let Some(step) = self.stop_reachable_old_member() {
+            let message = "stopping an old member that was started again";
+            return self.step_or_failure(step, message.to_owned());
+        }
         let facts = self.facts;
         let member = self.staged.member;
         let pod = self.member().and_then(|member| member.pod.as_ref());
