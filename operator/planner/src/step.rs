@@ -382,7 +382,9 @@ impl Step {
                 )
                 | Self::Etcd(EtcdStep::MoveLeader { .. })
                 | Self::Etcd(EtcdStep::Downgrade(_))
-                | Self::Etcd(EtcdStep::CompactEarly(_))
+                | Self::Etcd(
+                    EtcdStep::Compact(_) | EtcdStep::CompactEarly(_) | EtcdStep::Disarm(_)
+                )
                 | Self::Certificates(_)
                 | Self::Relabel(_)
                 | Self::Backup(_)

@@ -35,10 +35,8 @@ impl<E: Etcd> Executor<'_, E> {
                 self.call_etcd("update the member's peer URL", call).await
             }
             EtcdStep::RemoveMember { member, id } => {
-                // The removed member is not asked, because it may stop before it responds.
-                let excluded_member = Some(*member);
-                let other_voters = observed.voter_addresses(excluded_member);
-                let call = self.etcd.remove(&other_voters, *id);
+                let voters = observed.addresses_for_removal(*member);
+                let call = self.etcd.remove(&voters, *id);
                 self.call_etcd("remove the member from etcd's member list", call)
                     .await
             }

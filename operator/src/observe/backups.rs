@@ -92,6 +92,9 @@ pub(crate) async fn read_backups(
                     pod: parse_pod(pod),
                     ended: parse_task_result(pod),
                     plan_volume: find_pvc(pod, PLAN_VOLUME),
+                    lacks_former_image: lacks_server_image(pod)
+                        && annotation(&pod.metadata, REPOSITORY).as_deref()
+                            != Some(desired.repository()),
                 },
             )
         })

@@ -117,7 +117,8 @@ fn maintain_archiver(facts: &Facts<'_>) -> Option<BackupStep> {
     }
 }
 
-/// Deletes the pod of a task whose result is recorded, or whose request is gone.
+/// Deletes the pod of a task whose result is recorded, or whose request is gone. A new cluster waits for its tasks, so one
+/// of those also starts again when it can get another image. Beside members, a task may keep their image on purpose.
 fn delete_unused_task(facts: &Facts<'_>) -> Option<BackupStep> {
     let pods_in_use = [
         current_etcd_backup(facts).map(|(_, pod)| pod),
@@ -128,7 +129,9 @@ fn delete_unused_task(facts: &Facts<'_>) -> Option<BackupStep> {
     ];
     let mut tasks = facts.observed.backups.tasks.iter();
     let (name, task) = tasks.find(|(name, task)| {
-        !task.pod.deleting && !pods_in_use.iter().flatten().any(|pod| pod == *name)
+        let is_in_use = pods_in_use.iter().flatten().any(|pod| pod == *name);
+        let is_hopeless = task.lacks_former_image && facts.observed.members.is_empty();
+        !task.pod.deleting && (!is_in_use || is_hopeless)
     })?;
     Some(BackupStep::DeleteTask(
         name.clone(),

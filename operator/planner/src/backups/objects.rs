@@ -415,6 +415,7 @@ impl Desired<'_> {
             .insert(VELERO_EXCLUSION.to_owned(), "true".to_owned());
         let mut pod = self.pod_template(builder, TASK_COMPONENT);
         pod["metadata"]["name"] = json!(name);
+        pod["metadata"]["annotations"][REPOSITORY] = json!(self.repository());
         pod["metadata"]["ownerReferences"] = json!([self.owner()]);
         parse_object("the pod", pod)
     }

@@ -85,12 +85,15 @@ pub(crate) fn rotate(facts: &Facts<'_>, side: Side) -> Option<CertificateStep> {
                 }
                 None => true,
             });
-        return (members_trust_next_ca && clients_have_next_ca && next.is_some()).then_some(
-            CertificateStep::SwitchToNextCa {
-                side,
-                authority: ca_secret,
-            },
-        );
+        // No client gains by a wait during which all members are down, and one of them for lack of certificates.
+        let mut numbers = observed.members.keys();
+        let is_down = members_with_running_pod(facts).next().is_none()
+            && numbers.any(|number| !observed.pki.members.contains_key(number));
+        let can_switch = members_trust_next_ca && (clients_have_next_ca || is_down);
+        return (can_switch && next.is_some()).then_some(CertificateStep::SwitchToNextCa {
+            side,
+            authority: ca_secret,
+        });
     };
 
     if next.is_some() {

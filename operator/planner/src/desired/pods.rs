@@ -299,7 +299,7 @@ impl Desired<'_> {
     }
 
     /// The repository of the server's image.
-    pub(crate) fn repository(&self) -> &str {
+    pub fn repository(&self) -> &str {
         let image = self.spec.image.as_ref();
         image
             .and_then(|image| image.repository.as_deref())

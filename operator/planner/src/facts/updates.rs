@@ -79,7 +79,10 @@ pub(crate) fn outdated_members(facts: &Facts<'_>) -> Vec<i64> {
 /// Whether outdated voters keep the membership from changing: their pods leave no node for a new member, or they refuse
 /// writes, and so each change of the member list. Their update then cannot wait for that change.
 pub(crate) fn is_update_awaited(facts: &Facts<'_>) -> bool {
-    let is_refusing_voter = |number| facts.is_voter(number) && facts.refuses_writes(number);
+    // An alarm hides whether a member would refuse them for its settings too.
+    let is_refusing_voter = |number| {
+        facts.is_voter(number) && (facts.refuses_writes(number) || facts.observed.has_alarm())
+    };
     is_crowded(facts) || outdated_members(facts).into_iter().any(is_refusing_voter)
 }
 

@@ -21,8 +21,8 @@ use crate::{
     message::{Reason, normalize_message, remedy::Remedy, stall::Stall},
     names::REPLACE,
     step::{
-        EtcdStep, Step, change::StatusChange, leadership::step_down, verdict::Verdict,
-        wait::Awaited,
+        EtcdStep, Step, change::StatusChange, deferred::report_deferred, leadership::step_down,
+        verdict::Verdict, wait::Awaited,
     },
     time::saturating_add,
 };
@@ -42,8 +42,19 @@ const COMPACTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// For how long the operator keeps disarming the alarm. A member whose disk is nearly full raises it again.
 const DISARM_PERIOD: Duration = Duration::from_secs(60);
 
-/// The next step to clear the active alarms.
+/// The next step to clear the active alarms. One that members have refused waits, because an update may be its remedy.
 pub(crate) fn clear_alarms(facts: &Facts<'_>) -> Option<Verdict> {
+    let verdict = next_verdict(facts)?;
+    Some(match report_deferred(facts, &verdict.step) {
+        Some(wait) => Verdict {
+            changes: verdict.changes,
+            ..wait
+        },
+        None => verdict,
+    })
+}
+
+fn next_verdict(facts: &Facts<'_>) -> Option<Verdict> {
     let observed = facts.observed;
     if !observed.has_quorum() {
         return None;

@@ -137,6 +137,8 @@ pub struct Task {
     pub ended: Option<Result<String, TaskError>>,
     /// The PVC on which it keeps the plan of an undo.
     pub plan_volume: Option<String>,
+    /// Whether it cannot pull its image, and the spec or the operator now names another repository.
+    pub lacks_former_image: bool,
 }
 
 impl Task {

@@ -148,4 +148,13 @@ impl Observed {
         let pods = responding.filter_map(|(_, member)| member.pod.as_ref());
         pods.filter_map(|pod| pod.ip.clone()).collect()
     }
+
+    /// The voters that are asked to remove a member. That member is among them only if all others refuse changes.
+    pub fn addresses_for_removal(&self, removed: i64) -> Vec<String> {
+        let others = (self.members.iter()).filter(|(number, _)| **number != removed);
+        let mut asked = others.filter(|(_, other)| other.write.is_some()).peekable();
+        let do_all_refuse =
+            asked.peek().is_some() && asked.all(|(_, other)| other.write_refusal().is_some());
+        self.voter_addresses((!do_all_refuse).then_some(removed))
+    }
 }

@@ -51,8 +51,10 @@ pub enum Awaited {
     Removal(&'static str, String),
     /// That the PodDisruptionBudgets allow the eviction of this member's pod.
     Eviction(i64),
-    /// That the step with this name succeeds.
+    /// That the API server accepts the step with this name.
     Request(String),
+    /// That members accept the step with this name.
+    Call(String),
     /// The result of the task in the pod with this name.
     Task(String),
     /// The base backup before an upgrade.
@@ -86,6 +88,7 @@ impl Awaited {
             Step::Etcd(EtcdStep::Promote { member, .. }) => Self::Data(*member),
             Step::Etcd(EtcdStep::Defragment { member, .. }) => Self::Maintenance(Some(*member)),
             Step::Etcd(EtcdStep::Site(_)) => Self::OtherSite,
+            Step::Etcd(_) => Self::Call(step.name().to_owned()),
             Step::Pod(PodStep::EvictPod { member, .. }) => Self::Eviction(*member),
             step => Self::Request(step.name().to_owned()),
         })
@@ -99,9 +102,12 @@ impl Awaited {
             START_TIME + TIME_PER_GIB * u32::try_from(gibibytes).unwrap_or(u32::MAX)
         };
         let usual_time = match self {
-            Self::Leader | Self::Request(_) | Self::Eviction(_) | Self::Sizes | Self::Unfenced => {
-                REQUEST_TIME
-            }
+            Self::Leader
+            | Self::Request(_)
+            | Self::Call(_)
+            | Self::Eviction(_)
+            | Self::Sizes
+            | Self::Unfenced => REQUEST_TIME,
             Self::Quorum | Self::Members | Self::Removal(..) | Self::Access | Self::Attempt(_) => {
                 START_TIME
             }
@@ -191,6 +197,8 @@ impl Awaited {
                 "remove another PodDisruptionBudget that selects the pod",
             )),
             Self::Request(_) => stall(Remedy::Permit),
+            Self::Call(_) => stall(Remedy::elsewhere("mend what the error names"))
+                .or(Remedy::correct("the spec")),
             Self::Task(pod) => stall(Remedy::Inspect("pod", pod.clone()))
                 .or(Remedy::correct("spec.backup or spec.bootstrap")),
             Self::Backup => stall(Remedy::elsewhere("follow the condition BackupHealthy"))

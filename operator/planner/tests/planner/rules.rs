@@ -367,7 +367,7 @@ fn set_archive_check(
                     message: error.to_owned(),
                 })
         }),
-        plan_volume: None,
+        ..Task::default()
     };
     observed.backups.tasks.insert(pod, task);
     observed.spec.bootstrap = from_value(json!({ "onExistingBackup": policy })).unwrap();

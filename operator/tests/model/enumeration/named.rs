@@ -213,3 +213,24 @@ fn old_member_that_is_started_during_a_restore_never_serves_beside_the_new_one()
         case.assert_lawful();
     }
 }
+
+#[test]
+fn import_goes_on_when_the_operator_is_rolled_back() {
+    assert_lawful("import-1", AT_START, &["upgrade-to-missing-image"], 0);
+}
+
+#[test]
+fn refused_compaction_holds_back_no_update() {
+    assert_lawful("rest-plain-1", AT_START, &["silence-audit", "fill-all"], 1);
+}
+
+#[test]
+fn members_without_certificates_wake_without_a_wait_for_clients() {
+    assert_lawful("rest-1", AT_START, &["delete-all-secrets", "hibernate"], 3);
+}
+
+#[test]
+fn member_removes_itself_if_its_successor_refuses_changes() {
+    let events = ["delete-all-persistentvolumeclaims", "silence-audit"];
+    assert_lawful("rest-plain-1", AT_START, &events, 5);
+}
