@@ -184,10 +184,12 @@ pub struct Bed {
 }
 
 impl Bed {
-    /// Like [`Bed::with_layout`], for voters on one disk.
+    /// Like [`Bed::with_layout`], for voters whose volumes are in memory. The machine's disk stalls for seconds while other
+    /// tests write to it, which would add a fault to those that a test injects.
     pub async fn start(kinds: &[Kind], flags: &[&str]) -> Self {
         Self::with_layout(Layout {
             kinds: kinds.to_vec(),
+            volumes: (0..kinds.len()).collect(),
             flags: flags.iter().map(|flag| (*flag).to_owned()).collect(),
             ..Layout::default()
         })
