@@ -553,6 +553,7 @@ fn restore_with_revision_bump_cancels_old_watchers() {
     ];
     let cluster_entries: Vec<String> = members.iter().map(Member::initial_cluster_entry).collect();
     let initial_cluster_flag = format!("--initial-cluster={}", cluster_entries.join(","));
+    let bump_flags = ["--bump-revision=1000000", "--mark-compacted"];
     // Either tool must be able to restore either kind of member.
     for (member, program) in members.iter().zip(["cairn", "etcdutl", "cairn"]) {
         let name = member.name();
@@ -565,15 +566,18 @@ fn restore_with_revision_bump_cancels_old_watchers() {
             &format!("--initial-advertise-peer-urls={}", member.peer_url()),
             &initial_cluster_flag,
             "--initial-cluster-token=new",
-            "--bump-revision=1000000",
-            "--mark-compacted",
         ];
-        let arguments: Vec<&str> = arguments.into_iter().chain(for_etcd).collect();
+        let arguments = [&arguments[..], &bump_flags, for_etcd.as_slice()].concat();
         stdout_of_success(run_snapshot_command(program, folder, &arguments, &[]));
     }
+    let engine_folder = folder.join("engine");
+    fs::create_dir(&engine_folder).unwrap();
+    let into_engine = [&RESTORE_ARGUMENTS[..], &bump_flags].concat();
+    stdout_of_success(cairn_snapshot(&engine_folder, &into_engine));
 
-    // All members must have the same hash, whichever tool restored them.
-    let servers = Server::start_cluster(folder, &members);
+    // All members must have the same hash, whichever tool restored them, and into whichever format.
+    let mut servers = Server::start_cluster(folder, &members);
+    servers.push(Server::start(Kind::Cairn, &engine_folder, &[]));
     let as_root = |server: &Server, command: &[&str]| {
         assert_success(etcdctl(server).run(&[command, &root_flags].concat()))
     };
