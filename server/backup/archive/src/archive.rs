@@ -54,8 +54,10 @@ const MAX_JSON_BYTES: u64 = 1 << 20;
 const MAX_LOG_DOWNLOAD_BYTES: u64 = 1 << 30;
 /// How many small objects are read concurrently.
 const MAX_CONCURRENT_READS: usize = 8;
-/// Maximum number of parts of a base that wait for their upload or decompression.
+/// Maximum number of parts of a base that wait for their upload.
 const MAX_QUEUED_PARTS: usize = 1;
+/// Maximum number of downloaded chunks that wait for their decompression. They are small, and each wait wakes a thread.
+const MAX_QUEUED_CHUNKS: usize = 64;
 
 /// A handle to an open archive. Clones are cheap.
 #[derive(Clone, Debug)]
@@ -648,7 +650,7 @@ impl Archive {
         let max_bytes = base.manifest.bytes;
 
         // This task downloads chunks, which a blocking thread decompresses into the file.
-        let (chunk_sender, receiver) = mpsc::channel(MAX_QUEUED_PARTS);
+        let (chunk_sender, receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let writing = spawn_blocking(move || {
             decompress(receiver, decryption.as_ref(), &destination, max_bytes)
         });

@@ -5,8 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{TryStreamExt, stream::BoxStream};
-use object_store::{GetOptions, GetRange, ObjectMeta, ObjectStore, ObjectStoreExt, path::Path};
-use tokio::time::sleep;
+use object_store::{
+    GetOptions, GetRange, GetResult, GetResultPayload, ObjectMeta, ObjectStore, ObjectStoreExt,
+    path::Path,
+};
+use tokio::{fs::File, time::sleep};
+use tokio_util::io::ReaderStream;
 
 use crate::{
     deadline::{STALL_TIMEOUT, with_timeout},
@@ -16,6 +20,8 @@ use crate::{
 /// A download fails after this many attempts in a row that bring no byte.
 const MAX_RESUMPTIONS: usize = 3;
 const RESUME_DELAY: Duration = Duration::from_millis(500);
+/// `object_store` reads a file in chunks of 8 KiB, each in a task of its own.
+const FILE_CHUNK_BYTES: usize = 256 << 10;
 
 pub(super) struct Download<'a> {
     store: &'a dyn ObjectStore,
@@ -40,7 +46,7 @@ impl<'a> Download<'a> {
             path,
             meta: object.meta.clone(),
             received: 0,
-            chunks: Some(object.into_stream()),
+            chunks: Some(into_chunks(object)),
         })
     }
 
@@ -77,6 +83,20 @@ impl<'a> Download<'a> {
         self.received += chunk.as_ref().map_or(0, Bytes::len) as u64;
         self.chunks = Some(chunks);
         Ok(chunk)
+    }
+}
+
+/// The content of a whole object.
+fn into_chunks(object: GetResult) -> BoxStream<'static, object_store::Result<Bytes>> {
+    match object.payload {
+        GetResultPayload::Stream(chunks) => chunks,
+        GetResultPayload::File(file, _) => {
+            let chunks = ReaderStream::with_capacity(File::from_std(file), FILE_CHUNK_BYTES);
+            Box::pin(chunks.map_err(|error| object_store::Error::Generic {
+                store: "LocalFileSystem",
+                source: error.into(),
+            }))
+        }
     }
 }
 
