@@ -4,7 +4,7 @@ use std::{hash::BuildHasher, ops::Range, sync::OnceLock};
 
 use rustc_hash::FxBuildHasher;
 
-use crate::engine::Family;
+use crate::engine::{Family, Run};
 
 /// The key of a row, and what the row becomes: `None` when it is deleted.
 pub type RowChange<'a> = (&'a [u8], Option<&'a [u8]>);
@@ -86,6 +86,18 @@ impl Span {
 }
 
 impl WriteBatch {
+    /// A batch with the rows of a run.
+    pub fn of_run(family: Family, rows: Run) -> Self {
+        let mut batch = Self::default();
+        for (key, value) in rows {
+            match value {
+                Some(value) => batch.put(family, key, value),
+                None => batch.delete(family, key),
+            }
+        }
+        batch
+    }
+
     /// Adds a put.
     pub fn put(&mut self, family: Family, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
         let key = self.store_bytes(key.as_ref());

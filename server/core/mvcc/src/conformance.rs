@@ -43,6 +43,7 @@ const SEED: u64 = 0x00ca_1234;
 /// The number of changes in the store that is imported.
 const IMPORTED_CHANGES: usize = 800;
 const ROWS_PER_IMPORT_BATCH: usize = 60;
+const BYTES_PER_IMPORT_RUN: usize = 40_000;
 
 /// Runs the whole suite.
 pub fn check<B: EngineFactory>(factory: &mut B) {
@@ -371,6 +372,7 @@ fn import<E: Engine>(engine: &E, view: &View<MemSnapshot>, stop_after: Option<us
         .collect();
     let mut import = Import::begin(engine, meta).unwrap();
     import.batch_rows = ROWS_PER_IMPORT_BATCH;
+    import.run_bytes = BYTES_PER_IMPORT_RUN;
     for (key, value) in rows_of(Family::Lease) {
         import.add_row(Family::Lease, key, value).unwrap();
     }

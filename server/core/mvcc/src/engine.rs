@@ -96,6 +96,9 @@ impl Family {
     }
 }
 
+/// The rows of [`Engine::write_run`].
+pub type Run = Vec<(Bytes, Option<Bytes>)>;
+
 /// An engine operation failed. The process exits, unless a merge has only found the disk full: a store that cannot read
 /// or write its rows cannot give correct responses.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -232,6 +235,18 @@ pub trait Engine: Read + Send + Sync + 'static {
     /// Ensures that a crash that leaves a later batch also leaves all appended rows.
     fn finish_appends(&self) -> Result<(), EngineError> {
         Ok(())
+    }
+
+    /// For an import: writes a *run*, which is many rows of one family whose keys ascend. A row without a value deletes
+    /// its key. Reads of the engine see them at once, and snapshots after the next write. A crash that leaves a later
+    /// batch leaves them too.
+    fn write_run(&self, family: Family, rows: Run) -> Result<(), EngineError> {
+        self.write(WriteBatch::of_run(family, rows))
+    }
+
+    /// How much memory an import may take for the runs that it has not written yet.
+    fn run_bytes(&self) -> usize {
+        8 << 20
     }
 
     /// Makes what was written so far durable, all families together. With `wait` it returns when

@@ -1,9 +1,10 @@
 //! Fills an empty engine from the rows of etcd's buckets: a snapshot of another member, or the database of an etcd. The
 //! rest is derived: families `cur`, `hist`, `count` and `leasekey`, the index of changes, and the counters.
 //!
-//! The rows of `key` arrive in revision order, so user keys arrive in any order. The newest version of each is looked
-//! up in the engine itself, a batch at a time. Memory is bounded by one batch, the lengths of recent values, and the row
-//! keys of family `count`.
+//! The rows of `key` arrive in revision order, so user keys arrive in any order. Their derived rows are collected in
+//! memory, and written as a few sorted runs. The newest version of a key of an earlier run is looked up in the engine
+//! itself, a batch at a time. Memory is bounded by one batch, one run, the lengths of recent values, and the row keys of
+//! family `count`.
 //!
 //! The counters are written with the last batch, and [`crate::Store::open`] rejects rows without counters. So a partial
 //! import is never mistaken for a store.
@@ -18,7 +19,7 @@ use crate::{
     batch::WriteBatch,
     change_index::{ChangeIndex, IndexedChange},
     counts::{self, KEYS_PER_IMPORTED_BUCKET},
-    engine::{Engine, Family, Read},
+    engine::{Engine, Family, Read, Run},
     error::Error,
     key_value::KeyValueRef,
     newest::VersionInfo,
@@ -31,6 +32,8 @@ use crate::{
 const BATCH_ROWS: usize = 8192;
 /// Maximum bytes of keys and values in one batch.
 const BATCH_BYTES: usize = 8 << 20;
+/// The memory of a derived row beside its bytes: its place in a map, and its allocations.
+const DERIVED_ROW_BYTES: usize = 160;
 /// The lengths of this many long values are kept, in 12 MiB. Reading one from family `key` waits for all appended rows.
 const KEPT_LENGTHS: usize = if cfg!(test) { 4 } else { 1 << 19 };
 
@@ -55,8 +58,12 @@ pub struct Import<'a, E: Engine> {
     long_values: VecDeque<(Revision, usize)>,
     /// The bytes of all pending rows.
     pending_bytes: usize,
-    /// Maximum number of rows in one batch. Tests lower it.
+    derived: DerivedRows,
+    /// Whether the engine has any derived rows yet.
+    has_runs: bool,
+    /// Maximum number of rows in one batch, and memory of `derived`. Tests lower both.
     pub(crate) batch_rows: usize,
+    pub(crate) run_bytes: usize,
 }
 
 /// A row of family `key` that waits for its batch.
@@ -94,7 +101,10 @@ impl<'a, E: Engine> Import<'a, E> {
             versions: Vec::new(),
             long_values: VecDeque::new(),
             pending_bytes: 0,
+            derived: DerivedRows::default(),
+            has_runs: false,
             batch_rows: BATCH_ROWS,
+            run_bytes: engine.run_bytes(),
         };
         for (key, value) in meta {
             import.add_meta_row(key, value)?;
@@ -199,6 +209,7 @@ impl<'a, E: Engine> Import<'a, E> {
     /// An engine error.
     pub fn finish(mut self) -> Result<(), Error> {
         self.write_pending()?;
+        self.write_runs()?;
         self.write_counts()?;
         self.engine.finish_appends()?;
         let mut batch = WriteBatch::default();
@@ -227,17 +238,14 @@ impl<'a, E: Engine> Import<'a, E> {
             return Ok(());
         }
 
-        let mut derived = DerivedRows {
+        let stored = StoredRows {
             newest: self.read_newest_versions(&versions)?,
             leases: existing_leases(self.engine, &versions)?,
-            ..DerivedRows::default()
         };
         let mut batch = WriteBatch::default();
         for version in &versions {
-            self.derive(&mut derived, &mut batch, version)?;
+            self.derive(&stored, &mut batch, version)?;
         }
-
-        derived.write(&mut batch);
         self.engine.write(batch)?;
 
         let mut key_rows = Vec::with_capacity(versions.len());
@@ -251,32 +259,53 @@ impl<'a, E: Engine> Import<'a, E> {
             key_rows.push((version.encoded_key, version.value));
         }
         self.engine.append_versions(key_rows)?;
+        if self.derived.bytes >= self.run_bytes {
+            self.write_runs()?;
+        }
         failpoint::IMPORT_AFTER_BATCH.hit();
         Ok(())
     }
 
-    /// For each key of a batch, its newest version before the batch.
+    fn write_runs(&mut self) -> Result<(), Error> {
+        for (family, mut rows) in std::mem::take(&mut self.derived).into_runs() {
+            // The first run has nothing to delete.
+            rows.retain(|(_, value)| self.has_runs || value.is_some());
+            rows.sort_unstable_by(|(key, _), (other, _)| key.cmp(other));
+            self.engine.write_run(family, rows)?;
+        }
+        self.has_runs = true;
+        Ok(())
+    }
+
+    /// The newest versions of the keys of a batch that only the engine has.
     fn read_newest_versions(
         &self,
         versions: &[Version],
-    ) -> Result<FxHashMap<Bytes, Option<VersionInfo>>, Error> {
-        let keys: FxHashSet<&Bytes> = versions.iter().map(|version| &version.kv.key).collect();
-        let mut keys: Vec<&Bytes> = keys.into_iter().collect();
+    ) -> Result<FxHashMap<Bytes, VersionInfo>, Error> {
+        if !self.has_runs {
+            return Ok(FxHashMap::default());
+        }
+        let mut keys: Vec<&Bytes> = versions.iter().map(|version| &version.kv.key).collect();
+        keys.retain(|key| !self.derived.current.contains_key(*key));
         keys.sort_unstable();
+        keys.dedup();
         let sought: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
         let length_of = |revision| {
             let position = (self.long_values).binary_search_by_key(&revision, |(at, _)| *at);
             Some(self.long_values[position.ok()?].1)
         };
         let found = VersionInfo::read_all_knowing(self.engine, &sought, length_of)?;
-        Ok(keys.into_iter().cloned().zip(found).collect())
+        let found = keys.into_iter().zip(found);
+        Ok(found
+            .filter_map(|(key, newest)| Some((key.clone(), newest?)))
+            .collect())
     }
 
-    /// Checks a version, and adds its rows of the families `hist`, `leasekey` and `cur` to `derived`. Those of the
-    /// index of changes go to `batch`.
+    /// Checks a version, and adds its rows of the families `hist`, `leasekey` and `cur` to the next runs. Those of
+    /// the index of changes go to `batch`.
     fn derive(
         &mut self,
-        derived: &mut DerivedRows,
+        stored: &StoredRows,
         batch: &mut WriteBatch,
         version: &Version,
     ) -> Result<(), Error> {
@@ -286,7 +315,10 @@ impl<'a, E: Engine> Import<'a, E> {
             value,
             kv,
         } = version;
-        let previous = derived.newest.get(&kv.key).copied().flatten();
+        let previous = match self.derived.current.get(&kv.key) {
+            Some(current) => current.as_ref().map(|(newest, _)| *newest),
+            None => stored.newest.get(&kv.key).copied(),
+        };
         self.check(version, previous.as_ref())?;
 
         // Compacted changes get no history row. Neither does a tombstone without a previous version, which an
@@ -312,10 +344,8 @@ impl<'a, E: Engine> Import<'a, E> {
                     row_bytes: 0,
                 },
             };
-            derived.history.push((
-                rows::history_key(&kv.key, row_key.revision),
-                rows::encode_superseded(superseded),
-            ));
+            self.derived
+                .add_change(&kv.key, row_key.revision, superseded);
             let change = IndexedChange {
                 revision: row_key.revision,
                 superseded: superseded.revision,
@@ -325,19 +355,19 @@ impl<'a, E: Engine> Import<'a, E> {
             self.change_index.add(change, value.len(), batch);
         }
 
-        if let Some(previous) = &previous {
-            derived.detach(previous.lease, &kv.key);
+        if let Some(previous) = previous.filter(|previous| previous.lease != 0) {
+            self.derived.set_attached(previous.lease, &kv.key, false);
         }
-        if !row_key.tombstone {
-            derived.attach(kv.lease, &kv.key);
+        // As in etcd, a key is not attached to a lease that does not exist.
+        if !row_key.tombstone && stored.leases.contains(&kv.lease) {
+            self.derived.set_attached(kv.lease, &kv.key, true);
         }
 
-        let newest = (!row_key.tombstone)
-            .then(|| VersionInfo::of(row_key.revision, &KeyValueRef::of(kv), value.len()));
-        derived.newest.insert(kv.key.clone(), newest);
-        let current_row =
-            (!row_key.tombstone).then(|| rows::encode_current(row_key.revision, kv, value));
-        derived.current.insert(kv.key.clone(), current_row);
+        let current = (!row_key.tombstone).then(|| {
+            let newest = VersionInfo::of(row_key.revision, &KeyValueRef::of(kv), value.len());
+            (newest, rows::encode_current(row_key.revision, kv, value))
+        });
+        self.derived.set_current(&kv.key, current);
         Ok(())
     }
 
@@ -409,54 +439,64 @@ impl<'a, E: Engine> Import<'a, E> {
     }
 }
 
-/// The rows of other families that are derived from a batch of family `key`.
-#[derive(Default)]
-struct DerivedRows {
-    /// The newest version of each key of the batch; `None` if the key does not exist.
-    newest: FxHashMap<Bytes, Option<VersionInfo>>,
+/// What the engine has for a batch of family `key`.
+struct StoredRows {
+    /// See [`Import::read_newest_versions`].
+    newest: FxHashMap<Bytes, VersionInfo>,
     /// The leases that the batch refers to and that exist.
     leases: FxHashSet<i64>,
-    /// The rows of [`Family::Current`] by user key; `None` deletes the row.
-    current: FxHashMap<Bytes, Option<Vec<u8>>>,
+}
+
+/// The rows of other families that were derived since the last runs. They are copies: a key that shared the memory of its
+/// source would keep a whole page.
+#[derive(Default)]
+struct DerivedRows {
+    /// The newest version of each key with its row of [`Family::Current`]; `None` if the key is deleted.
+    current: FxHashMap<Bytes, Option<(VersionInfo, Vec<u8>)>>,
     /// The rows of [`Family::History`].
-    history: Vec<(Vec<u8>, [u8; 20])>,
+    history: Run,
     /// The row keys of [`Family::LeaseKey`]: `true` puts the row, and `false` deletes it.
     attachments: FxHashMap<Bytes, bool>,
+    /// The memory of all of them.
+    bytes: usize,
 }
 
 impl DerivedRows {
-    /// Attaches a key to a lease. As in etcd, a key is not attached to a lease that does not exist.
-    fn attach(&mut self, lease: i64, key: &[u8]) {
-        if self.leases.contains(&lease) {
-            let row_key = rows::lease_attachment_key(lease, key);
-            self.attachments.insert(row_key, true);
+    fn set_current(&mut self, key: &[u8], current: Option<(VersionInfo, Vec<u8>)>) {
+        let bytes = |current: Option<&(VersionInfo, Vec<u8>)>| {
+            DERIVED_ROW_BYTES + key.len() + current.map_or(0, |(_, row)| row.capacity())
+        };
+        self.bytes += bytes(current.as_ref());
+        if let Some(replaced) = self.current.insert(Bytes::copy_from_slice(key), current) {
+            self.bytes -= bytes(replaced.as_ref());
         }
     }
 
-    fn detach(&mut self, lease: i64, key: &[u8]) {
-        if lease != 0 {
-            let row_key = rows::lease_attachment_key(lease, key);
-            self.attachments.insert(row_key, false);
+    fn add_change(&mut self, key: &[u8], revision: Revision, superseded: Superseded) {
+        let row = Bytes::copy_from_slice(&rows::encode_superseded(superseded));
+        self.bytes += DERIVED_ROW_BYTES + key.len();
+        self.history
+            .push((rows::history_key(key, revision).into(), Some(row)));
+    }
+
+    fn set_attached(&mut self, lease: i64, key: &[u8], is_attached: bool) {
+        let row_key = rows::lease_attachment_key(lease, key);
+        if self.attachments.insert(row_key, is_attached).is_none() {
+            self.bytes += DERIVED_ROW_BYTES + key.len();
         }
     }
 
-    fn write(self, batch: &mut WriteBatch) {
-        for (key, row) in self.current {
-            match row {
-                Some(row) => batch.put(Family::Current, key, row),
-                None => batch.delete(Family::Current, key),
-            }
-        }
-        for (key, row) in self.history {
-            batch.put(Family::History, key, row);
-        }
-        for (key, is_attached) in self.attachments {
-            if is_attached {
-                batch.put(Family::LeaseKey, key, Bytes::new())
-            } else {
-                batch.delete(Family::LeaseKey, key)
-            }
-        }
+    /// The rows of each family, in any order.
+    fn into_runs(self) -> [(Family, Run); 3] {
+        let current = (self.current.into_iter())
+            .map(|(key, current)| (key, current.map(|(_, row)| row.into())));
+        let attachments = (self.attachments.into_iter())
+            .map(|(key, is_attached)| (key, is_attached.then(Bytes::new)));
+        [
+            (Family::Current, current.collect()),
+            (Family::History, self.history),
+            (Family::LeaseKey, attachments.collect()),
+        ]
     }
 }
 

@@ -54,7 +54,7 @@ pub use batch::{RowChange, WriteBatch};
 pub use changes::{Changes, Growth};
 pub use check::CheckSummary;
 pub use compaction::{CompactionHash, CompactionProgress};
-pub use engine::{Cursor, Engine, EngineError, Family, Fault, Read, is_empty_range};
+pub use engine::{Cursor, Engine, EngineError, Family, Fault, Read, Run, is_empty_range};
 pub use error::Error;
 pub use event::{Event, EventKind, RevisionEvents};
 pub use fetch::ReadBudget;

@@ -1057,6 +1057,7 @@ fn import(rows: &MemSnapshot, wanted: impl Fn(RowKey) -> bool) -> Arc<MemEngine>
     let meta = rows_of(Family::Meta).filter(|(key, _)| !is_internal_row(Family::Meta, key));
     let mut import = Import::begin(&*engine, meta.collect()).unwrap();
     import.batch_rows = 5;
+    import.run_bytes = 3000;
     for (key, value) in rows_of(Family::Lease) {
         import.add_row(Family::Lease, key, value).unwrap();
     }

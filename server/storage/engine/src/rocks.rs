@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use mvcc::{Cursor, Engine, EngineError, Family, Fault, Read, WriteBatch};
+use mvcc::{Cursor, Engine, EngineError, Family, Fault, Read, Run, WriteBatch};
 use parking_lot::Mutex;
 use rocksdb::{
     AsRawPtr, BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, ErrorKind, FlushOptions,
@@ -66,7 +66,7 @@ pub struct RocksEngine {
     flusher: Worker,
     /// Merges the tombstones and old rows of family `cur` away.
     merger: Worker,
-    runs: Mutex<Runs>,
+    pub(crate) runs: Mutex<Runs>,
     pub(crate) queue: Arc<Queue>,
     pub(crate) parts: Parts,
     /// The total time spent writing batches, in nanoseconds.
@@ -548,6 +548,19 @@ impl Engine for RocksEngine {
 
     fn finish_appends(&self) -> Result<(), EngineError> {
         self.runs.lock().finish(self.db())
+    }
+
+    fn write_run(&self, family: Family, rows: Run) -> Result<(), EngineError> {
+        if !self.runs.lock().is_worth_a_file(&rows) {
+            return self.write(WriteBatch::of_run(family, rows));
+        }
+        // An earlier run in the queue would later overwrite this one.
+        self.drain()?;
+        self.runs.lock().write(self.db(), family, rows)
+    }
+
+    fn run_bytes(&self) -> usize {
+        self.runs.lock().run_bytes()
     }
 
     fn flush_all(&self, wait: bool) -> Result<(), EngineError> {

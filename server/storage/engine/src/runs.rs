@@ -1,5 +1,5 @@
-//! The rows of family `key` that an import appends. They arrive sorted, so they need no memtable and no merge: several
-//! threads write them as table files, which RocksDB puts into its last level as they are.
+//! The rows of an import. They arrive sorted, so they need no memtable: they are written as table files, which RocksDB
+//! takes as they are. Several threads write those of family `key`, which then need no merge either.
 
 use std::{
     collections::VecDeque,
@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use mvcc::{EngineError, Family};
+use mvcc::{EngineError, Family, Run};
 use rocksdb::{DB, IngestExternalFileOptions, SstFileWriter};
 use rustix::fs::{Advice, fadvise};
 
@@ -18,8 +18,14 @@ use crate::{
     rocks::{engine_error, handle},
 };
 
-/// Maximum number of runs that are written at once. One thread reads the rows, and cannot feed more.
+/// Maximum number of files that are written at once. One thread reads the rows, and cannot feed more. Fewer cores can use
+/// them too, because a writer also waits for the disk.
 const MAX_WRITERS: usize = 4;
+/// RocksDB takes this many files at once, because each call waits for several syncs. Without hard links it copies them.
+const FILES_PER_INGESTION: usize = 16;
+
+/// A run goes through a memtable if it is smaller than the memtables divided by this. A file costs several syncs.
+const MEMTABLE_BYTES_PER_FILE_BYTE: u64 = 32;
 
 type Rows = Vec<(Bytes, Bytes)>;
 
@@ -30,6 +36,7 @@ pub(crate) struct Runs {
     pending_bytes: u64,
     /// Each returns the path of its file. The oldest is first.
     writers: VecDeque<JoinHandle<Result<PathBuf, EngineError>>>,
+    written: Vec<PathBuf>,
     file_count: u64,
 }
 
@@ -40,11 +47,35 @@ impl Runs {
             pending: Vec::new(),
             pending_bytes: 0,
             writers: VecDeque::new(),
+            written: Vec::new(),
             file_count: 0,
         }
     }
 
-    /// All runs together take less memory than the memtables could.
+    /// See [`mvcc::Engine::run_bytes`]. An import hardly uses the memtables, so it can have their memory.
+    pub fn run_bytes(&self) -> usize {
+        2 * self.limits.memtable_bytes as usize
+    }
+
+    pub fn is_worth_a_file(&self, rows: &Run) -> bool {
+        let bytes = rows
+            .iter()
+            .map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len));
+        bytes.sum::<usize>() as u64 > self.limits.memtable_bytes / MEMTABLE_BYTES_PER_FILE_BYTE
+    }
+
+    /// Writes one file, however large: RocksDB merges a family when it has a few overlapping files.
+    pub fn write(&mut self, db: &DB, family: Family, rows: Run) -> Result<(), EngineError> {
+        let path = self.next_path(db);
+        write_file(&path, &table_file_options(family, &self.limits), rows)?;
+        ingest(db, family, &[path])
+    }
+
+    fn next_path(&mut self, db: &DB) -> PathBuf {
+        self.file_count += 1;
+        db.path().join(format!("{}.run", self.file_count))
+    }
+
     pub fn append(&mut self, db: &DB, rows: Rows) -> Result<(), EngineError> {
         let bytes = rows.iter().map(|(key, value)| key.len() + value.len());
         self.pending_bytes += bytes.sum::<usize>() as u64;
@@ -60,37 +91,43 @@ impl Runs {
         if !self.pending.is_empty() {
             self.begin_file(db)?;
         }
-        self.ingest_all_but(db, 0)
+        self.join_all_but(0)?;
+        self.ingest_written(db)
     }
 
     fn begin_file(&mut self, db: &DB) -> Result<(), EngineError> {
-        // With one core, a second writer works while the first waits for the disk.
-        let cores = thread::available_parallelism().map_or(1, usize::from);
-        self.ingest_all_but(db, cores.clamp(2, MAX_WRITERS) - 1)?;
+        self.join_all_but(MAX_WRITERS - 1)?;
 
-        self.file_count += 1;
         self.pending_bytes = 0;
-        let path = db.path().join(format!("{}.run", self.file_count));
-        let rows = std::mem::take(&mut self.pending);
+        let path = self.next_path(db);
+        let rows = std::mem::take(&mut self.pending).into_iter();
+        let rows = rows.map(|(key, value)| (key, Some(value)));
         let options = table_file_options(Family::Key, &self.limits);
         let writer = thread::Builder::new().name("engine-import".to_owned());
-        let writer = writer.spawn(move || match write_file(&path, &options, rows) {
-            Ok(()) => Ok(path),
-            Err(cause) => Err(engine_error("write imported rows", &cause)),
-        });
+        let writer = writer.spawn(move || write_file(&path, &options, rows).map(|()| path));
         let writer = writer.map_err(|cause| EngineError::new("start a thread", cause))?;
         self.writers.push_back(writer);
+        if self.written.len() >= FILES_PER_INGESTION {
+            self.ingest_written(db)?;
+        }
         Ok(())
     }
 
-    fn ingest_all_but(&mut self, db: &DB, remaining: usize) -> Result<(), EngineError> {
+    fn join_all_but(&mut self, remaining: usize) -> Result<(), EngineError> {
         while self.writers.len() > remaining
             && let Some(writer) = self.writers.pop_front()
         {
             let panicked = |_| EngineError::new("write imported rows", "a thread has panicked");
-            ingest(db, &writer.join().map_err(panicked)??)?;
+            self.written.push(writer.join().map_err(panicked)??);
         }
         Ok(())
+    }
+
+    fn ingest_written(&mut self, db: &DB) -> Result<(), EngineError> {
+        if self.written.is_empty() {
+            return Ok(());
+        }
+        ingest(db, Family::Key, &std::mem::take(&mut self.written))
     }
 }
 
@@ -103,13 +140,23 @@ impl Drop for Runs {
     }
 }
 
-fn write_file(path: &Path, options: &rocksdb::Options, rows: Rows) -> Result<(), rocksdb::Error> {
-    let mut writer = SstFileWriter::create(options);
-    writer.open(path)?;
-    for (key, value) in rows {
-        writer.put(key, value)?;
-    }
-    writer.finish()?;
+fn write_file(
+    path: &Path,
+    options: &rocksdb::Options,
+    rows: impl IntoIterator<Item = (Bytes, Option<Bytes>)>,
+) -> Result<(), EngineError> {
+    let write = || {
+        let mut writer = SstFileWriter::create(options);
+        writer.open(path)?;
+        for (key, value) in rows {
+            match value {
+                Some(value) => writer.put(key, value)?,
+                None => writer.delete(key)?,
+            }
+        }
+        writer.finish()
+    };
+    write().map_err(|cause| engine_error("write imported rows", &cause))?;
     // RocksDB has dropped the file from the kernel's cache, but the rows are about to be read. This is only a hint.
     if let Ok(file) = File::open(path) {
         let _ = fadvise(file, 0, None, Advice::WillNeed);
@@ -117,24 +164,28 @@ fn write_file(path: &Path, options: &rocksdb::Options, rows: Rows) -> Result<(),
     Ok(())
 }
 
-fn ingest(db: &DB, path: &Path) -> Result<(), EngineError> {
-    let family = handle(db, Family::Key)?;
+fn ingest(db: &DB, family: Family, paths: &[PathBuf]) -> Result<(), EngineError> {
+    let family = handle(db, family)?;
     let ingest = |by_link| {
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(by_link);
         // Otherwise the file gets a sequence number, for which RocksDB would later rewrite it.
         options.set_snapshot_consistency(false);
-        db.ingest_external_file_cf_opts(family, &options, vec![path])
+        db.ingest_external_file_cf_opts(family, &options, paths.to_vec())
     };
     // Some file systems have no hard links.
     let ingested = ingest(true).or_else(|_| ingest(false));
-    let _ = fs::remove_file(path);
+    for path in paths {
+        let _ = fs::remove_file(path);
+    }
     ingested.map_err(|cause| engine_error("add imported rows", &cause))
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+
+    use std::collections::BTreeMap;
 
     use mvcc::{Engine, Read};
 
@@ -163,5 +214,37 @@ mod tests {
         assert!(files.iter().all(|file| file.level > 0));
         let mut names = fs::read_dir(engine.path()).unwrap().flatten();
         assert!(names.all(|entry| entry.path().extension() != Some("run".as_ref())));
+    }
+
+    #[test]
+    fn later_runs_replace_and_delete_the_rows_of_earlier_ones() {
+        let folder = tempfile::tempdir().unwrap();
+        let options = Options {
+            memtable_bytes: 64 << 10,
+            ..Options::default()
+        };
+        let engine = RocksEngine::open(folder.path(), &options).unwrap();
+        let key = |number: u32| Bytes::from(number.to_be_bytes().to_vec());
+        let mut expected = BTreeMap::new();
+        // The short runs go through a memtable.
+        for (round, length) in [(0, 3), (1, 300), (2, 5), (3, 200), (4, 100), (5, 1)] {
+            let value =
+                |number: u32| (number % 3 != round % 3).then(|| vec![round as u8; 100].into());
+            let rows: Run = (0..length)
+                .map(|number| (key(number), value(number)))
+                .collect();
+            expected.extend(rows.clone());
+            engine.write_run(Family::Current, rows).unwrap();
+            for (key, value) in &expected {
+                assert_eq!(engine.get(Family::Current, key).unwrap(), *value);
+            }
+        }
+        assert_eq!(engine.runs.lock().file_count, 3);
+
+        engine.flush_all(true).unwrap();
+        let snapshot = engine.snapshot().unwrap();
+        for (key, value) in expected {
+            assert_eq!(snapshot.get(Family::Current, &key).unwrap(), value);
+        }
     }
 }
