@@ -79,10 +79,14 @@ pub(crate) fn outdated_members(facts: &Facts<'_>) -> Vec<i64> {
 /// Whether outdated voters keep the membership from changing: their pods leave no node for a new member, or they refuse
 /// writes, and so each change of the member list. Their update then cannot wait for that change.
 pub(crate) fn is_update_awaited(facts: &Facts<'_>) -> bool {
-    // An alarm hides whether a member would refuse them for its settings too.
-    let is_refusing_voter = |number| {
-        facts.is_voter(number) && (facts.refuses_writes(number) || facts.observed.has_alarm())
+    // An alarm hides whether a member would refuse them for its settings too. But a restart that has to wait for the
+    // others must not hold up their replacement.
+    let may_refuse = |number| {
+        facts.observed.has_alarm()
+            && (facts.voters.len() == 1 || facts.keeps_quorum_without(number))
     };
+    let is_refusing_voter =
+        |number| facts.is_voter(number) && (facts.refuses_writes(number) || may_refuse(number));
     is_crowded(facts) || outdated_members(facts).into_iter().any(is_refusing_voter)
 }
 

@@ -234,3 +234,8 @@ fn member_removes_itself_if_its_successor_refuses_changes() {
     let events = ["delete-all-persistentvolumeclaims", "silence-audit"];
     assert_lawful("rest-plain-1", AT_START, &events, 5);
 }
+
+#[test]
+fn full_volumes_are_replaced_before_an_update() {
+    assert_lawful("update-3", AT_START, &["fill-all"], 0);
+}
