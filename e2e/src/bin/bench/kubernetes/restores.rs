@@ -2,7 +2,6 @@
 
 use std::{
     fs,
-    hash::{DefaultHasher, Hash, Hasher},
     path::Path,
     process::Command,
     thread::sleep,
@@ -10,9 +9,11 @@ use std::{
 };
 
 use e2e::{Kind, Process, Server, client::channel, free_port, program, tool};
+use prost::Message;
 use proto::etcdserverpb::{
     HashKvRequest, RangeRequest, kv_client::KvClient, maintenance_client::MaintenanceClient,
 };
+use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 
@@ -135,10 +136,10 @@ fn page_from(key: impl Into<bytes::Bytes>, revision: i64, limit: i64) -> RangeRe
     }
 }
 
-/// A hash of all keys with their values, revisions and leases, and the revision that was read. 0 reads the newest.
-async fn digest(channel: &Channel, mut revision: i64) -> (u64, i64) {
+/// The SHA-256 of all keys with their values, revisions and leases, and the revision that was read. 0 reads the newest.
+async fn digest(channel: &Channel, mut revision: i64) -> (String, i64) {
     let mut kv = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
-    let (mut hasher, mut next) = (DefaultHasher::new(), vec![0]);
+    let (mut hasher, mut next) = (Sha256::new(), vec![0]);
     loop {
         let page = kv.range(page_from(next, revision, PAGE_KEYS)).await;
         let page = page.unwrap().into_inner();
@@ -146,12 +147,11 @@ async fn digest(channel: &Channel, mut revision: i64) -> (u64, i64) {
             revision = page.header.unwrap().revision;
         }
         for kv in &page.kvs {
-            let numbers = [kv.create_revision, kv.mod_revision, kv.version, kv.lease];
-            (&kv.key, &kv.value, numbers).hash(&mut hasher);
+            hasher.update(kv.encode_length_delimited_to_vec());
         }
         match page.kvs.last().filter(|_| page.more) {
             Some(last) => next = [&last.key[..], b"\0"].concat(),
-            None => return (hasher.finish(), revision),
+            None => return (hex::encode(hasher.finalize()), revision),
         }
     }
 }
