@@ -169,11 +169,7 @@ pub(crate) fn refused_writes(facts: &Facts<'_>) -> Option<Stall> {
         "member {} refuses writes: {error}",
         observed.names.member(number)
     );
-    let stall = Stall::new(
-        Reason::WritesRefused,
-        cause,
-        Remedy::elsewhere("mend what the error names"),
-    );
+    let stall = Stall::new(Reason::WritesRefused, cause, Remedy::mend_error());
     Some(stall.or(Remedy::correct("the spec")))
 }
 

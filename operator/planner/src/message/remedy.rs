@@ -62,6 +62,11 @@ impl Remedy {
         Self::Elsewhere(action.into())
     }
 
+    /// For an error of a member, which says what is wrong.
+    pub(crate) fn mend_error() -> Self {
+        Self::elsewhere("mend what the error names")
+    }
+
     /// The action in the imperative, with a small first letter and no full stop.
     pub(super) fn describe(&self, observed: &Observed) -> String {
         let names = &observed.names;

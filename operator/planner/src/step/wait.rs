@@ -197,8 +197,7 @@ impl Awaited {
                 "remove another PodDisruptionBudget that selects the pod",
             )),
             Self::Request(_) => stall(Remedy::Permit),
-            Self::Call(_) => stall(Remedy::elsewhere("mend what the error names"))
-                .or(Remedy::correct("the spec")),
+            Self::Call(_) => stall(Remedy::mend_error()).or(Remedy::correct("the spec")),
             Self::Task(pod) => stall(Remedy::Inspect("pod", pod.clone()))
                 .or(Remedy::correct("spec.backup or spec.bootstrap")),
             Self::Backup => stall(Remedy::elsewhere("follow the condition BackupHealthy"))
