@@ -98,7 +98,7 @@ struct Arguments {
     #[arg(long, conflicts_with_all = ["quick", "before", "foreign", "scale", "shapes", "backups", "rounds"])]
     kubernetes: bool,
     /// The nodes of that Kubernetes. The search for the capacity begins there
-    #[arg(long, default_value_t = 5000, requires = "kubernetes", value_parser = clap::value_parser!(u32).range(100..=100_000))]
+    #[arg(long, default_value_t = 5000, requires = "kubernetes", value_parser = clap::value_parser!(u32).range(10..=100_000))]
     nodes: u32,
     /// The members of its store
     #[arg(long, default_value_t = 1, requires = "kubernetes", value_parser = clap::value_parser!(u8).range(1..=7))]
