@@ -169,13 +169,18 @@ impl Process {
 
     /// Waits until the output of the process contains `text`.
     pub fn wait_for(&mut self, text: &str) {
+        self.wait_for_within(text, WAIT_TIMEOUT);
+    }
+
+    /// Like [`Process::wait_for`], for work that takes longer.
+    pub fn wait_for_within(&mut self, text: &str, limit: Duration) {
         let began = Instant::now();
         while !self.log().contains(text) {
             if let Some(status) = self.child.try_wait().unwrap() {
                 panic!("ended with {status} before {text:?}:\n{}", self.log());
             }
             assert!(
-                began.elapsed() < WAIT_TIMEOUT,
+                began.elapsed() < limit,
                 "{text:?} is missing:\n{}",
                 self.log()
             );

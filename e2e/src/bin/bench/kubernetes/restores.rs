@@ -185,7 +185,7 @@ pub async fn run(report: &mut Report, setup: Setup) -> bool {
     let archivers = ARCHIVES.map(|(_, archive)| {
         let arguments = format!("backup run --verify=false --scratch-dir=. {archive} {client}");
         let mut archiver = place.spawn(&cairn, &arguments);
-        archiver.wait_for("archived a base");
+        archiver.wait_for_within("archived a base", START_TIMEOUT);
         archiver
     });
     store.run().await;
