@@ -403,7 +403,8 @@ async fn lease_whose_end_does_not_fit_keeps_its_keys_until_there_is_room() {
         RequestOp { request }
     };
     let mut kv = KvClient::new(channel(url));
-    for _ in 0..5 {
+    // Their deletion must not fit either when the member has freed its ballast and its old log.
+    for _ in 0..12 {
         let txn = TxnRequest {
             success: (0..100).map(&mut put_leased).collect(),
             ..TxnRequest::default()
