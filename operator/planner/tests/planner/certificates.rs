@@ -397,14 +397,23 @@ fn check_ca_switch(observed: &Observed, facts: &Facts<'_>, side: Side) {
         "a member does not trust the next CA yet"
     );
 
-    // Clients must have loaded the bundle with the next CA, unless they refuse an expired certificate anyway.
+    // Clients must have loaded the bundle with the next CA, unless they refuse an expired certificate anyway, or no member
+    // runs and one cannot start without the switch.
     let leaves = pki.members.values();
     let has_expired_leaf = leaves
         .filter_map(|leaves| leaves.client.as_ref())
         .any(|certificate| certificate.until <= observed.now);
+    let mut pods = observed
+        .members
+        .values()
+        .filter_map(|member| member.pod.as_ref());
+    let is_down_without_switch = authority.current.is_none()
+        && !pods.any(|pod| pod.running && !pod.deleting)
+        && (observed.members.keys()).any(|number| !pki.members.contains_key(number));
     let client_secret = pki.client_secret.as_ref().filter(|_| side == Side::Client);
     assert!(
         has_expired_leaf
+            || is_down_without_switch
             || client_secret
                 .is_none_or(|client_secret| client_secret
                     .has_been_loaded(&authority.bundle(), observed.now)),

@@ -331,6 +331,12 @@ fn start_restore(observed: &mut Observed, phase: RestorePhase) {
     defer_step(observed, "ReportRestore");
 }
 
+fn delete_old_sets(observed: &mut Observed) {
+    for member in observed.members.values_mut() {
+        (member.stateful_set, member.pod) = (None, None);
+    }
+}
+
 /// Makes the cluster a new one with backups. `policy` is `spec.bootstrap.onExistingBackup`, and `pod_result` is the
 /// result of the pod that checks the archive.
 fn set_archive_check(
@@ -581,11 +587,17 @@ const TABLES: &[TruthTable] = &[
             (
                 |observed| {
                     start_restore(observed, RestorePhase::Starting);
+                    delete_old_sets(observed);
                     observed
                         .members
                         .insert(NEW_MEMBER, ObservedMember::default());
                 },
                 step("WriteRecord").reconciling("Restoring"),
+            ),
+            // An old member that runs again is stopped first.
+            (
+                |observed| start_restore(observed, RestorePhase::Starting),
+                step("ScaleSet").reconciling("Restoring"),
             ),
             // Once the cut-over has begun, it continues even without the EtcdRestore.
             (
@@ -599,6 +611,7 @@ const TABLES: &[TruthTable] = &[
             (
                 |observed| {
                     start_restore(observed, RestorePhase::CuttingOver);
+                    delete_old_sets(observed);
                     observed.status.access = from_value(json!({ "clusterID": "old" })).unwrap();
                 },
                 step("Wait").reconciling("Restoring"),
@@ -607,10 +620,11 @@ const TABLES: &[TruthTable] = &[
             (
                 |observed| {
                     start_restore(observed, RestorePhase::CuttingOver);
+                    delete_old_sets(observed);
                     observed.status.access = from_value(json!({ "clusterID": "old" })).unwrap();
                     observed.backups.staged.as_mut().unwrap().progress.since = minutes_ago(3);
                 },
-                step("DeleteSet").reconciling("Restoring"),
+                step("DeleteRecord").reconciling("Restoring"),
             ),
             (
                 |observed| start_restore(observed, RestorePhase::Failed),
